@@ -1,4 +1,4 @@
-# The agent's image; docs/containers.md says how to run it. Without `--format docker`, Podman and
+# The agent's image; docs/deploy/containers.md says how to run it. Without `--format docker`, Podman and
 # Buildah drop the health check.
 #
 #   podman build --format docker --tag wgmap-agent .

@@ -18,9 +18,12 @@ theme:
       primary: black
       accent: teal
       toggle: {icon: material/weather-sunny, name: Light}
-  features: [navigation.sections, navigation.top, toc.follow, search.highlight]
-plugins: [search]
+  features: [content.code.copy, navigation.tabs, navigation.top, toc.follow, search.highlight]
+plugins:
+  - search:
+      separator: '[\s\-(),:]+'  # By default, a search for SSO does not match "(SSO)".
 hooks: [scripts/mkdocs_hooks.py]
+extra_css: [site.css]
 markdown_extensions:
   - tables
   - admonition
@@ -31,35 +34,57 @@ validation:
   links: {not_found: warn, anchors: warn, absolute_links: warn, unrecognized_links: warn}
 not_in_nav: adr/*  # architecture.md lists them
 nav:
-  - Start: [README.md, quickstart.md, concepts.md, glossary.md]
-  - Evaluate: [comparison.md, limits.md, benchmarks.md, failure-modes.md, security.md, attacks.md, packet-filter.md]
-  - Deploy: [requirements.md, firewalls.md, first-day.md, ansible.md, install.md, containers.md, packages.md, etcd.md]
+  - Start: [README.md, start/quickstart.md, start/concepts.md, start/limits.md, start/comparison.md]
+  - Deploy:
+      - deploy/requirements.md
+      - deploy/first-day.md
+      - deploy/ansible.md
+      - deploy/install.md
+      - deploy/firewalls.md
+      - deploy/containers.md
+      - deploy/wg-quick.md
+  - Customers:
+      - customers/tenants.md
+      - customers/usage.md
+      - customers/hosts.md
+      - customers/devices.md
+      - customers/shared-gateways.md
+      - customers/stock-routers.md
+      - customers/site-to-site.md
+      - customers/access-rules.md
+      - customers/provisioning.md
   - Operate:
-      - peers.md
-      - enrolment.md
-      - devices.md
-      - wg-quick.md
-      - shared-gateways.md
-      - stock-routers.md
-      - tenants.md
-      - usage.md
-      - access-rules.md
-      - signing.md
-      - routers.md
-      - provisioning.md
-      - servers.md
-      - sign-in.md
-      - backup.md
-      - recovery.md
-      - monitoring.md
-      - runbooks.md
-      - troubleshooting.md
+      - operate/servers.md
+      - operate/sign-in.md
+      - operate/backup.md
+      - operate/recovery.md
+      - operate/monitoring.md
+      - operate/runbooks.md
+      - operate/troubleshooting.md
+      - operate/failure-modes.md
+      - operate/security.md
   - Reference:
-      - reference/cli.md
-      - reference/configuration.md
-      - reference/ansible.md
-      - reference/api.md
-      - reference/metrics.md
-      - reference/nftables.md
+      - Command line: reference/cli.md
+      - Configuration: reference/configuration.md
+      - Ansible variables: reference/ansible.md
+      - Admin API: reference/api.md
+      - Metrics: reference/metrics.md
+      - reference/quotas.md
+      - reference/signing.md
+      - reference/etcd.md
+      - reference/packages.md
+      - nftables rules: reference/nftables.md
+      - reference/glossary.md
       - CHANGELOG.md
-  - Contribute: [CONTRIBUTING.md, architecture.md, protocol.md, replication.md, testing.md, chaos.md, test-results.md, SECURITY.md]
+  - Internals:
+      - internals/architecture.md
+      - internals/protocol.md
+      - internals/replication.md
+      - internals/packet-filter.md
+      - internals/attacks.md
+      - internals/benchmarks.md
+      - internals/testing.md
+      - internals/chaos.md
+      - internals/test-results.md
+      - CONTRIBUTING.md
+      - SECURITY.md

@@ -1,1 +1,1 @@
-"""The benchmarks and their runner, ``python -m bench``. See docs/benchmarks.md."""
+"""The benchmarks and their runner, ``python -m bench``. See docs/internals/benchmarks.md."""

@@ -102,7 +102,7 @@ def select_cases(benchmark: Benchmark, chosen: Sequence[str]) -> Sequence[str]:
 
 
 def run_all(options: Sequence[str]) -> int:
-    """Run every benchmark, whatever becomes of the others, and return the worst exit code.
+    """Run every benchmark, even if some fail, and return the worst exit code.
 
     Each has a process of its own, so that none inherits the memory or the priority of another.
     """

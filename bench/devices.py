@@ -85,7 +85,7 @@ def enrol_idle_devices(lab: Lab, numbers: range) -> None:
 
 
 def ping_each(lab: Lab, by_hand: TunnelByHand, device: StockDevice, fleet: str) -> Iterator[Sample]:
-    """Send a first packet by hand, with a key that the gateway lacks, and with that key again."""
+    """Time a first ping: by static WireGuard, with a key new to the gateway, with a known key."""
     key = PrivateKey.generate()
     asyncio.run(lab.change("PATCH", f"/v1/peers/{device.name}", {"device_key": str(key.public)}))
     by_hand.reset()
@@ -112,7 +112,7 @@ def end_session(lab: Lab, device: StockDevice, key: PrivateKey) -> None:
 
 
 def measure_flood(run: Run) -> Iterator[Sample]:
-    """Count the lost packets of a connected device, without and with false initiations."""
+    """Count a connected device's lost packets, without and with a flood of forged initiations."""
     with gateway_lab(run) as lab:
         [device] = lab.devices
         connect(lab, device)
@@ -137,7 +137,7 @@ def measure_flood(run: Run) -> Iterator[Sample]:
 
 
 def measure_failover(run: Run) -> Iterator[Sample]:
-    """Unplug the holder, and time the first reply from when another member gets the address."""
+    """Unplug the active gateway, and time the first reply after the floating address has moved."""
     with gateway_lab(run) as lab:
         [device] = lab.devices
         directions = {"device to host": (device.name, HOST), "host to device": (HOST, device.name)}

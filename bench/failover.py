@@ -88,7 +88,7 @@ def longest_pause_s(answer_times: Sequence[float], start: float, end: float) -> 
 
 
 async def watch(fleet: Fleet, seconds: float) -> tuple[dict[str, list[float]], float]:
-    """Send lookups and registrations to every server; runs in the fleet's process.
+    """Send lookups and registrations to every server; runs in the simulated clients' process.
 
     Returns the times of the answers by service, and the time at which the watch ended.
     """

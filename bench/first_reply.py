@@ -32,7 +32,7 @@ DELAYS_MS = (0, 20)  # one way
 NAT_DELAY_MS = 20
 NAME_DELAY_MS = 20
 SIGNED_DELAY_MS = 20
-STRANGERS = 8  # agents
+UNKNOWN_PEERS = 8  # agents
 WARM_UP_TURNS = 4
 IDLE_TIMEOUT_S = 300.0  # An unused tunnel becomes idle after 170 s.
 Pair = tuple[AgentEntry, AgentEntry]
@@ -65,7 +65,7 @@ def measure_new_peer(run: Run) -> Iterator[Sample]:
 def ping_each(
     lab: Lab, by_hand: TunnelByHand, rival: nebula.Nebula | None, pair: Pair, delay_ms: float
 ) -> Iterator[Sample]:
-    """Send one first packet through each system."""
+    """Time one first packet through each system: static WireGuard, wgmap and Nebula."""
     source, target = pair
     yield ping_by_hand(lab, by_hand, delay_ms)
     forget(source, target, transit_s(delay_ms))
@@ -86,10 +86,10 @@ def ping_by_hand(lab: Lab, by_hand: TunnelByHand, delay_ms: float) -> Sample:
     return first_reply_sample(f"{delay_ms} ms/by hand", reply_ms)
 
 
-def measure_strangers(run: Run) -> Iterator[Sample]:
+def measure_unknown_peers(run: Run) -> Iterator[Sample]:
     """Ping once between every two agents of a new lab, so that the costs of a first use count."""
     for delay_ms in DELAYS_MS:
-        with run.lab(agents=run.size(STRANGERS, short=2), delay_ms=delay_ms) as lab:
+        with run.lab(agents=run.size(UNKNOWN_PEERS, short=2), delay_ms=delay_ms) as lab:
             by_hand = TunnelByHand(lab)
             run.prioritize(pids=by_hand.pids)
             lab.settle()
@@ -103,7 +103,7 @@ def measure_strangers(run: Run) -> Iterator[Sample]:
 def measure_names(run: Run) -> Iterator[Sample]:
     """Resolve a name and ping its address, once between every two agents of a new lab."""
     run.require("dnsmasq")
-    with run.lab(agents=run.size(STRANGERS, short=2), delay_ms=NAME_DELAY_MS) as lab:
+    with run.lab(agents=run.size(UNKNOWN_PEERS, short=2), delay_ms=NAME_DELAY_MS) as lab:
         tunnel = TunnelByHand(lab)
         names = NamesByHand(lab, tunnel)
         run.prioritize(pids=[*tunnel.pids, names.pid])
@@ -140,11 +140,11 @@ def measure_known_names(run: Run) -> Iterator[Sample]:
 
 
 def measure_signed(run: Run) -> Iterator[Sample]:
-    """Ping once between every two agents of an unsigned lab and of a signed one, in turns.
+    """Ping once between every two agents, alternating between an unsigned and a signed lab.
 
-    The agents are strangers, so that no cache has the peer's certificate.
+    The agents have never been in contact, so that no cache has the peer's certificate.
     """
-    agents = run.size(STRANGERS, short=2)
+    agents = run.size(UNKNOWN_PEERS, short=2)
     with (
         run.lab(agents=agents, delay_ms=SIGNED_DELAY_MS) as unsigned,
         run.lab(agents=agents, delay_ms=SIGNED_DELAY_MS, is_signed=True) as signed,
@@ -226,7 +226,7 @@ def measure_nats(run: Run) -> Iterator[Sample]:
 
 
 def close_nats(lab: Lab, *agents: AgentEntry) -> None:
-    """Make the NATs and firewalls of agents forget all connections except those to servers."""
+    """Flush the conntrack entries of the agents' NATs and firewalls, except those to servers."""
     names = {agent.name for agent in agents if agent.nat}
     hosts = [host for host in lab.plan.agents if host.name in names]
     for netns in {box.netns for host in hosts for box in (host.router or host, host.entrance)}:
@@ -247,7 +247,7 @@ BENCHMARK = Benchmark(
     "The first reply from a peer, compared with WireGuard configured by hand and with Nebula",
     cases={
         "new peer": measure_new_peer,
-        "strangers": measure_strangers,
+        "strangers": measure_unknown_peers,
         "name": measure_names,
         "known name": measure_known_names,
         "signed": measure_signed,

@@ -52,7 +52,7 @@ SEARCHES = ("two filters", "common text", "rare text")  # They read more peers t
 
 
 def measure(run: Run) -> Iterator[Sample]:
-    """Time each query in both fleets."""
+    """Time each query of the peer list, in the small and in the large fleet."""
     with run.directory() as directory:
         sizes = run.size(SIZES, short=(1000, 2000))
         yield from asyncio.run(_ask_all(directory, sizes, run.size(25, short=1)))

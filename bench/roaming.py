@@ -29,7 +29,7 @@ QUIET_S = 1.5  # Until then, the lookups that follow a tunnel's setup would reop
 
 
 class Scenario(NamedTuple):
-    """A move, whose effects last until its block ends. It gets the lab and the leader's name."""
+    """A roaming event, applied for the duration of a block, given the lab and the leader's name."""
 
     name: str
     move: Callable[[Lab, str], AbstractAsyncContextManager[None]]
@@ -39,7 +39,7 @@ class Scenario(NamedTuple):
 
 @asynccontextmanager
 async def hosts_move(lab: Lab, _leader: str, *, names: tuple[str, ...]) -> AsyncIterator[None]:
-    """Move these hosts at the same moment."""
+    """Change the underlay addresses of these hosts at the same moment."""
     await asyncio.gather(*(lab.movers[name].move() for name in names))
     yield
 
@@ -120,7 +120,7 @@ async def time_move(
         "wgmap": new_flow(receiver.eids[0]),
         "by hand": new_flow(by_hand.address(receiver), port=FLOW_PORT + 1),
     }
-    # The flows end before a killed server is started again, which would compete for processors.
+    # The flows end before a killed server is started again, which would compete for CPUs.
     async with AsyncExitStack() as move, flows["wgmap"], flows["by hand"]:
         await asyncio.sleep(BEFORE_S)
         await move.enter_async_context(scenario.move(lab, leader))
@@ -154,7 +154,7 @@ def measure_nats(run: Run) -> Iterator[Sample]:
 async def time_nat_change(
     peer: AgentEntry, host: AgentEntry, change: AbstractAsyncContextManager[None]
 ) -> float:
-    """Return the longest pause in seconds during a change and the change back."""
+    """Return a flow's longest pause in seconds during an address change and its reversal."""
     async with nat_paths.flowing(peer, host) as record:
         await asyncio.sleep(QUIET_S)
         async with change:

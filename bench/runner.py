@@ -35,7 +35,7 @@ class Run:
     short: bool
 
     def size(self, full: T, *, short: T) -> T:
-        """Return the value of a parameter for this run."""
+        """Return a parameter's full value, or its reduced value in a short run."""
         return short if self.short else full
 
     def require(self, program: str) -> None:

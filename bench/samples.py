@@ -27,7 +27,7 @@ class Sample(NamedTuple):
 
 
 class Origin(NamedTuple):
-    """The code, the day and the machine of a measurement."""
+    """The commit, the date and the machine of a measurement."""
 
     commit: str
     date: str
@@ -35,7 +35,7 @@ class Origin(NamedTuple):
 
 
 class Record(NamedTuple):
-    """A line of a CSV file."""
+    """A sample with its origin: one line of a results CSV file."""
 
     sample: Sample
     origin: Origin
@@ -62,7 +62,7 @@ class Target:
     max_ratio: float
 
     def was_measured(self, series: Series) -> bool:
-        """Return whether the run includes both cases."""
+        """Return whether the run measured both the target's case and its baseline."""
         return (self.case, self.metric) in series and (self.baseline, self.metric) in series
 
     def is_met(self, series: Series) -> bool:

@@ -57,7 +57,7 @@ def start_hosts(crowd: Remote[Crowd]) -> Return:
 
 
 def measure_idle(crowd: Remote[Crowd], size: int, pids: Pids, seconds: float) -> Iterator[Sample]:
-    """Measure the cost of agents that only renew, ask whether the server lives, and rekey."""
+    """Measure a server's load from idle agents, which only renew, probe its liveness and rekey."""
     case = f"idle/{size:,} agents"
     crowd.call(Crowd.spread_timers)
     meter = Meter({name: [pid] for name, pid in pids.items()})
@@ -77,14 +77,14 @@ def measure_moves(crowd: Remote[Crowd], size: int, seconds: float) -> Iterator[S
 
 
 def measure_model(run: Run, crowd: Remote[Crowd], size: int) -> Iterator[Sample]:
-    """Measure the orderly rate in the running fleet, and yield the model's time for all."""
+    """Measure the rate of queued agent starts, and yield the model's time for all to register."""
     rate = crowd.call(Crowd.boot_in_queue, 0, run.size(QUEUED, short=size))
     yield Sample("queue", "rate", rate, "per second")
     yield Sample("model", "all registered", sizing.return_s(size, rate), "s")
 
 
 def describe_return(case: str, course: Return, pids: Pids) -> Iterator[Sample]:
-    """Yield the samples of a return. Raises LabError if it did not end."""
+    """Yield the samples of a mass reconnection. Raises LabError if it did not complete."""
     size = len(course.times_s)
     yield Sample(case, "all registered", course.times_s[-1], "s")
     yield Sample(case, "99 % registered", quantile(course.times_s, 0.99), "s")
@@ -141,7 +141,7 @@ def measure_sizing(run: Run) -> Iterator[Sample]:
 
 @contextmanager
 def _lab_and_crowd(run: Run) -> Iterator[tuple[Lab, Remote[Crowd]]]:
-    """Provide a lab with one server and two real agents, and an empty crowd with tunnels."""
+    """Provide a lab with one server and two real agents, and an empty set of simulated agents."""
     with run.lab(servers=1, agents=2) as lab:
         endpoint = client_host.server_endpoint(lab.file.servers[0])
         create = partial(Crowd.with_tunnels, create_host(lab), endpoint, _cluster_key(lab))
@@ -157,7 +157,7 @@ def _cluster_key(lab: Lab) -> ClusterKey:
 
 
 def _beside_a_flow(lab: Lab, case: str, action: Callable[[], Return]) -> Iterator[Sample]:
-    """Measure a return while the lab's two agents exchange packets through a direct tunnel."""
+    """Measure a mass reconnection while the lab's two agents use a direct tunnel."""
     sender, receiver = lab.file.agents
     lab.ping(sender, receiver)
     flow = Flow(sender.netns, receiver.netns, receiver.eids[0], rate=FLOW_RATE, linger_s=5.0)
@@ -214,7 +214,7 @@ def _lab_pids(lab: Lab) -> dict[str, int | None]:
 
 
 def measure_peers(run: Run) -> Iterator[Sample]:
-    """Do the same with more peers than wireguard-go holds, at a server with ``insecure_listen``."""
+    """Measure a server with ``insecure_listen`` and more peers than wireguard-go can hold."""
     size = run.size(PEERS, short=30)
     with server_and_crowd(run) as (server, crowd):
         with server.running() as supervisor:
@@ -228,7 +228,7 @@ def measure_peers(run: Run) -> Iterator[Sample]:
 
 
 def measure_power_cut(run: Run) -> Iterator[Sample]:
-    """Measure only the two starts of a region's hosts, without tunnels."""
+    """Measure only the first start of a region's hosts and their restart, without tunnels."""
     with server_and_crowd(run) as (server, crowd), server.running() as supervisor:
         yield from _start_twice(run, server, supervisor, crowd, run.size(REGION, short=130))
 

@@ -7,7 +7,7 @@ messages of shared gateways cost as much as in the case ``batches`` of ``lookups
 near its limit is busy. Contacts and polls are shared out among the servers; the others are not.
 
 The one server of ``server_scale`` also got all renewals and registrations, which a cluster shares
-out. The line probably overestimates processor time for larger fleets for another reason too: a busy
+out. The line probably overestimates CPU time for larger fleets for another reason too: a busy
 process is woken less often per message. It knows nothing of the kernel's WireGuard.
 """
 
@@ -66,7 +66,7 @@ class PairNeeds(NamedTuple):
 
 
 def estimate(agents: int, servers: int) -> Needs:
-    """Return the needs of each of these servers with this many agents."""
+    """Estimate each server's CPU, memory and bandwidth for these numbers of agents and servers."""
     scale = _published("server_scale")
 
     def extrapolate(metric: str) -> float:
@@ -96,7 +96,7 @@ def estimate(agents: int, servers: int) -> Needs:
 
 
 def core_limits(servers: int) -> dict[str, int]:
-    """Return the number of agents that fill the one core of a process, by its role."""
+    """Return for each server process the number of agents that saturates its one core."""
     return {
         "responder": _agents_that_fill(lambda agents: estimate(agents, servers).responder_share),
         "replica": _agents_that_fill(lambda agents: estimate(agents, servers).replica_share),
@@ -113,7 +113,7 @@ def idle_tenant_share(servers: int) -> float:
 def estimate_pair(tenants: int) -> PairNeeds:
     """Return the needs of a shared gateway with this many tenants, and PAIR_CORES in each machine.
 
-    A failover is mostly processor time. In the lab both machines shared all cores, so each had
+    A failover is mostly CPU time. In the lab both machines shared all cores, so each had
     half of them.
     """
     case = f"tenants/{TENANTS_MEASURED}"
@@ -144,12 +144,12 @@ def _published(benchmark: str) -> Series:
 
 
 def _cost_s(kind: str, role: str = "responder") -> float:
-    """Return the processor time that a process spends on one message in a batch."""
+    """Return the CPU time that a process spends on one message in a batch."""
     return median(_published("lookups")[f"batches/{kind}", f"time of the {role}"]) / 1e6
 
 
 def _agents_that_fill(share: Callable[[int], float]) -> int:
-    """Return where a straight line reaches a whole core, rounded down to 10,000 agents."""
+    """Return the fleet size at which the CPU estimate reaches one core, floored to 10,000."""
     agents = int((1 - share(0)) / (share(1) - share(0)))
     return agents - agents % 10_000
 

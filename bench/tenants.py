@@ -34,7 +34,7 @@ TARGETS = [
 
 
 class Cost(NamedTuple):
-    """The cost of the idle holder, and the room that the whole lab leaves."""
+    """The idle active gateway's CPU and memory use, and the idle cores that the lab leaves."""
 
     tenants: int
     memory_mb: float
@@ -43,7 +43,7 @@ class Cost(NamedTuple):
 
 
 def measure(run: Run) -> Iterator[Sample]:
-    """Add tenants in steps, measure the holder after each, and then move the address."""
+    """Add tenants in steps, measure the active gateway after each, and then fail over."""
     first, *sizes = run.size(SIZES, short=(1, 2, 3))
     with Lab(servers=1, agents=0, hosts=BARE_HOSTS) as lab:
         gateway = SharedGateway(lab)
@@ -79,7 +79,7 @@ def wait_for_replies(gateway: SharedGateway) -> None:
 
 
 def measure_cost(gateway: SharedGateway, run: Run) -> Cost:
-    """Watch the idle holder. Its memory is that which no other process shares (USS)."""
+    """Measure the idle active gateway's CPU time and unshared memory (USS)."""
     time.sleep(SETTLE_S)
     processes = list(daemons_of(gateway.machines[0]))
     started_at = now()
@@ -95,7 +95,7 @@ def measure_cost(gateway: SharedGateway, run: Run) -> Cost:
 
 
 def daemons_of(machine: Machine) -> Iterator[psutil.Process]:
-    """Yield the processes of a machine and its tenants, without the programs that end at once."""
+    """Yield the processes of a machine and its tenants, except for short-lived ones."""
     for namespace in (machine.namespace, *map(machine.namespace_of, machine.problems())):
         for pid in namespace.pids():
             with suppress(psutil.NoSuchProcess):
@@ -115,7 +115,7 @@ def compare(before: Cost, after: Cost) -> Iterator[Sample]:
 
 
 def fail_over(gateway: SharedGateway) -> float:
-    """Unplug the holder. Return the seconds from the move of the address to the last reply."""
+    """Unplug the active gateway; return the seconds from the address move to the last reply."""
     holder, standby = gateway.machines
     holder.namespace.ip("link", "set", holder.host.port.host, "down")
     moved_at = now()

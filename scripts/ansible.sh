@@ -20,7 +20,7 @@ own_suite() {
     echo "$suite"
 }
 
-# Directories count too, because their time tells of a deleted file.
+# Directories count too, because their mtime reveals a deleted file.
 is_current() { # SUITE
     local package
     for package in "dist/$1"/wgmap-{agent,server}_*.deb; do
@@ -41,7 +41,7 @@ hide_dsa_warning() { # SITE_PACKAGES
     echo 'import warnings; warnings.filterwarnings("ignore", "DSA is deprecated")' >"$1/wgmap.pth"
 }
 
-# The file gets its name when it is complete, because a later run would keep half a file.
+# The file is renamed into place when it is complete, because a later run would keep a partial one.
 write_once() { # FILE COMMAND...
     if [[ -e $1 || -L $1 ]]; then
         echo "keeping: $1"
@@ -67,7 +67,7 @@ write_once inventory.yml cat deploy/ansible/inventory.example.yml
 cat <<END
 
 The packages for $suites are in dist. Keep a safe copy of backup.key: no backup can be restored without it.
-Next, as docs/first-day.md explains:
+Next, as docs/deploy/first-day.md explains:
 
     . .venv-ansible/bin/activate
     \$EDITOR inventory.yml

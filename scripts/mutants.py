@@ -191,7 +191,7 @@ def _run_scenario(mutant: Mutant, seed: int, base: Path, env: Mapping[str, str])
 
 
 def _record_verdict(mutant: Mutant, seed: int, verdict: str | None, duration_s: float) -> None:
-    """Append the verdict to the results file."""
+    """Append the verdict of a chaos run to the results file."""
     describe = ("git", "describe", "--always", "--dirty", "--abbrev=9")
     commit = execute(*describe, env=os.environ, timeout_s=10).stdout.strip()
     result = {
@@ -208,7 +208,7 @@ def _record_verdict(mutant: Mutant, seed: int, verdict: str | None, duration_s: 
 
 
 def load_mutants(suite: str) -> list[Mutant]:
-    """Return the mutants of a suite, preceded by its control runs, if it has any."""
+    """Return the mutants of a suite, preceded by its control runs on unmodified code, if any."""
     path = DEFINITIONS / ("log.toml" if suite == "log" else "product.toml")
     table = tomllib.loads(path.read_text())
     mutants = [Mutant(**row) for row in table["mutant"]]

@@ -52,7 +52,7 @@ PACKAGES = (
 
 
 class PackageTree:
-    """The files of one package, in a directory."""
+    """The staging directory with the files of one Debian package."""
 
     def __init__(self, package: Package, root: Path) -> None:
         self._package = package

@@ -23,7 +23,7 @@ from sections import ROOT, fill_sections, table
 
 from wgmap.addresses import Endpoint, HostPort
 from wgmap.cli.exit import EPILOG
-from wgmap.cli.program import parameter_help, walk
+from wgmap.cli.program import format_examples, parameter_help, walk
 from wgmap.daemon.metrics.families import Catalogue
 from wgmap.protocol.cluster_key import ClusterKey
 from wgmap.wg.keys import PublicKey
@@ -31,10 +31,9 @@ from wgmap_agent.cli import main as agent_main
 from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.types import GatewayStatus, Status
 from wgmap_agent.host import metrics as agent_metrics
-from wgmap_agent.tenants.config import TenantsConfig
+from wgmap_agent.shared_gateway.config import TenantsConfig
 from wgmap_cluster import main as server_main
 from wgmap_cluster.admin import metrics as server_metrics
-from wgmap_cluster.admin.api.alerts import TestAlert
 from wgmap_cluster.admin.api.root import AdminApi
 from wgmap_cluster.admin.fleet import Fleet
 from wgmap_cluster.admin.replica import Replica
@@ -67,11 +66,12 @@ BOUNDS = {"gt": "above", "ge": "from", "lt": "below", "le": "to"}
 
 
 def configuration() -> str:
-    """Describe the keys of both programs' files."""
+    """Describe the keys of the server's and the agent's configuration files."""
     return (
         GENERATED_NOTICE
-        + "# Configuration\n\nTOML. An unknown key, or a value out of its bounds, is an error that"
-        " names it. A key without a default must be given.\n\n## wgmap-server\n\n"
+        + "# Configuration\n\nThe configuration files are TOML. An unknown key, or a value out of"
+        " range, is an error that names the key. A key without a default is required."
+        "\n\n## wgmap-server\n\n"
         + "\n".join(sections(ServerConfig, ""))
         + "\n## wgmap-agent\n\nThe agent combines two files. `identity.toml` in its state"
         " directory comes from `wgmap-agent join` or `wgmap peer add`, has all required keys, and"
@@ -168,13 +168,13 @@ def metrics() -> str:
     gateway = agent_metrics.gateway_page(GatewayStatus("", "", 0, False, 0, 0, {}))
     replica = Replica(Path())
     fleet = Fleet(replica.machine)
-    server = server_metrics.families(replica, {}, None, TestAlert(has_metrics=True), fleet, {})
+    server = server_metrics.families(replica, {}, None, fleet, {})
     servers = (server_metrics.RESPONDER, server_metrics.REPLICA, server_metrics.RAFT)
     return (
         GENERATED_NOTICE
         + "# Metrics\n\n`GET /metrics` at `metrics.listen`, in Prometheus' text format, next to"
-        " `GET /health/live` and `GET /health/ready` (see [monitoring](../monitoring.md)). A"
-        " counter starts at 0 when its process starts. The names in the last column are those of"
+        " `GET /health/live` and `GET /health/ready` (see [monitoring](../operate/monitoring.md))."
+        " A counter starts at 0 when its process starts. The names in the last column are those of"
         " `GET /v1/counters` and of `wgmap-agent status`.\n\n## wgmap-server\n\n"
         + _metrics([*server, *server_metrics.gateway_families({})], *servers)
         + "\n## wgmap-server on etcd\n\nThese replace the metrics of Raft.\n\n"
@@ -203,7 +203,8 @@ def _metrics(families: Iterable[Metric], *catalogues: Catalogue) -> str:
 API = """\
 # Admin API
 
-HTTP with JSON, on the admin socket or [over TLS](../servers.md#open-the-api-to-other-machines)
+The REST API uses HTTP with JSON, on the admin socket or
+[over TLS](../operate/servers.md#open-the-api-to-other-machines)
 with a bearer token. `GET /v1/openapi.json` has the schemas, also of events, and the headers of
 responses. Errors follow RFC 9457.
 
@@ -212,19 +213,23 @@ responses. Errors follow RFC 9457.
 - **Conditional changes.** Send a peer's or tenant's `ETag` as `If-Match`. If it has changed
   since, the status is 412.
 - **Events.** `GET /v1/events?follow=1` streams JSON lines. A client
-  [continues](../provisioning.md#follow-the-events) with `Last-Event-ID`.
-  One token can hold 8 streams. No limit is shared, so no token can take another's.
+  [continues](../customers/provisioning.md#follow-the-events) with `Last-Event-ID`.
+  One token can hold 8 streams. Tokens share no limit on streams, so one cannot lock out another.
 - **Tenants.** A token with a tenant may use only the routes that are marked for tenants, and
   sees only that tenant. Elsewhere `tenant` is a tenant's name. It can be left out if only
   one tenant has a peer of that name; new peers and invitations are then in `default`.
-- **Repetition.** Every change [can be repeated](../provisioning.md#repeat-a-request) without harm.
-- **Limits.** A token may send 50 requests per second, on 16 connections; beyond that the status is
-  429. All tokens of a tenant together have twice that, and may send 2 MB on one connection.
+- **Idempotency.** Every change
+  [can be repeated](../customers/provisioning.md#repeat-a-request) without harm.
+- **Rate limits.** A token may send 50 requests per second, on 16 connections; beyond that the
+  status is 429. All tokens of a tenant together have twice that, and may send 2 MB on one
+  connection.
   A connection without a token is closed after one answer, or after 10 s. A tenant also gets
-  429 beyond [its share of the log](../tenants.md#shares). `Retry-After` has the seconds to wait.
+  429 beyond [its share of the log](quotas.md#tenants).
+  `Retry-After` has the seconds to wait.
 - **Roles.** Only the methods below exist; there is no `HEAD` or `OPTIONS`. A client of the socket
   has the role `admin`, unless it names a lower one in the header `Wgmap-Role`. The routes of the
-  role `gateway` are open to the token of that seat, which opens no other, and to `admin`.
+  role `gateway` are open to `admin`, and to the token of that seat of a shared gateway. Such a
+  token can use no other route.
 
 """
 
@@ -272,22 +277,25 @@ def cli() -> str:
 
 def _describe_command(context: click.Context) -> Iterator[str]:
     rows = [(f"`{usage}`", text) for usage, text in parameter_help(context)]
-    if isinstance(context.command, click.Group) and not rows:
+    examples = format_examples(context)
+    if isinstance(context.command, click.Group) and not (rows or examples):
         return
     level = "##" if context.parent is None else "###"
     yield f"{level} {context.command_path}\n\n{inspect.cleandoc(context.command.help or '')}\n"
     if rows:
         yield table(("argument", "meaning"), rows)
+    if examples:
+        yield f"```text\n{examples}\n```\n"
 
 
 # ------------------------------------------------------------------------------------- Ansible
 
 
 def ansible() -> str:
-    """Describe the variables of each role."""
+    """Describe the variables of each Ansible role."""
     parts = [
         GENERATED_NOTICE
-        + "# Ansible variables\n\nSet them in the [inventory](../ansible.md#deploy).\n"
+        + "# Ansible variables\n\nSet them in the [inventory](../deploy/ansible.md#deploy).\n"
     ]
     for role in sorted((ROOT / "deploy/ansible/roles").iterdir()):
         specs = yaml.safe_load((role / "meta/argument_specs.yml").read_text())["argument_specs"]
@@ -308,7 +316,7 @@ def ansible() -> str:
 
 
 def nftables() -> str:
-    """Describe the rules of each role."""
+    """Describe the nftables rules of each role, such as host, router and server."""
     return GENERATED_NOTICE + describe_rules()
 
 
@@ -316,7 +324,7 @@ def nftables() -> str:
 @click.option("--check", is_flag=True, help="Write nothing, and fail if a page is out of date.")
 def main(check: bool) -> None:
     """Write the reference pages and the generated sections of other pages."""
-    written_by_hand = (ROOT / "README.md", *REFERENCE_DIR.parent.glob("*.md"))
+    written_by_hand = (ROOT / "README.md", *REFERENCE_DIR.parent.rglob("*.md"))
     pages = {path: fill_sections(path.read_text()) for path in written_by_hand}
     for generate in (configuration, metrics, api, cli, ansible, nftables):
         pages[REFERENCE_DIR / f"{generate.__name__}.md"] = generate()

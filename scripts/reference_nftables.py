@@ -11,6 +11,7 @@ from sections import table
 
 from wgmap.addresses import Endpoint, control_address
 from wgmap.wg.keys import PrivateKey
+from wgmap_agent.assignment.membership import Role
 from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.types import ExitChoice, Group, Kind, Saved
 from wgmap_agent.gateway import pair_tables
@@ -19,8 +20,7 @@ from wgmap_agent.gateway.settings import make_settings
 from wgmap_agent.host import desired
 from wgmap_agent.host.firewall import access_filter, connections
 from wgmap_agent.host.firewall.table import HOST_SETS
-from wgmap_agent.host.membership import Role
-from wgmap_agent.tenants import machine_rules, machine_table
+from wgmap_agent.shared_gateway import machine_rules, machine_table
 from wgmap_cluster.config import ControlSection, MeshSection
 from wgmap_cluster.interfaces import firewall
 from wgmap_cluster.interfaces.setup import TunnelSpec
@@ -40,10 +40,11 @@ MAX_SHOWN_ELEMENTS = 8
 INTRODUCTION = f"""\
 # nftables rules
 
-The rules that each role writes, for an example site. [What may pass](../packet-filter.md) gives
-their intent, and `nft list ruleset` shows yours. Each base chain has a comment that says what it
-does. A table whose name ends in `_owned` is a twin that outlasts `nft flush ruleset`; it has copies
-of the base chains in the line `# twinned`, and of all that they use.
+These are the nftables rules that each role installs, for an example site.
+[Packet filter](../internals/packet-filter.md) explains their intent, and `nft list ruleset` shows
+yours. Each base chain has a comment that says what it does. A table whose name ends in `_owned` is
+a twin: a copy that survives `nft flush ruleset`. It has the base chains that the line `# twinned`
+lists, and everything that those chains use.
 
 In the example, the overlay is 10.66.0.0/16 and fd66::/48, and the uplink is {UPLINK}. The
 daemons' user is {DAEMON_USER}, and `nf_conntrack_max` is {CONNTRACK_MAX:,}.
@@ -54,14 +55,14 @@ ACCESS_RULES = """\
 ## Access rules
 
 Under a policy, a host also has a table whose name ends in `_access`, and a gateway one that ends in
-`_pairs`. Each has a complete twin. Their rules follow the grants of the moment, and are written
+`_pairs`. Each has a complete twin. Their rules depend on the current grants, and are written
 through netlink, so only their base chains are listed here.
 
 """
 
 
 class Example(NamedTuple):
-    """A role, with the text of its tables by their family and name."""
+    """A role, with the text of its nftables tables, keyed by family and name."""
 
     title: str
     description: str
@@ -70,7 +71,7 @@ class Example(NamedTuple):
 
 
 def describe_rules() -> str:
-    """Return the page. It depends neither on the user nor on the machine."""
+    """Return the page's Markdown, which is the same for every user and on every machine."""
     with (
         mock.patch("os.geteuid", return_value=DAEMON_USER),
         mock.patch("wgmap.net.sysctl.read", return_value=str(CONNTRACK_MAX)),
@@ -95,7 +96,7 @@ def _agents() -> Iterator[Example]:
     routing = {"prefixes": ["10.66.0.1", "fd66::1", str(LAN)], "masquerade": True}
     router = _agent(routing, networks={str(LAN): "eth1"})
     yield Example("Router", f"It routes and masquerades {LAN}.", router, host)
-    yield Example("Exit", "It leads its peers to the Internet.", _agent(is_exit=True), host)
+    yield Example("Exit", "It forwards its peers' Internet traffic.", _agent(is_exit=True), host)
     client = _agent(exit_node=ExitChoice("exit", IPv4Address("10.66.0.9")))
     yield Example("Exit's client", "It reaches the Internet through an exit.", client, host)
     prefixes = POOL, ip_network(POOL[1])
@@ -104,7 +105,7 @@ def _agents() -> Iterator[Example]:
     yield Example("Gateway", f"{about} Its devices are in {POOL}.", _agent(group=group), host)
 
 
-def _agent(  # Each is one way in which the roles differ.
+def _agent(  # Each parameter is a difference between the roles.
     settings: Mapping[str, object] | None = None,
     *,
     networks: Mapping[str, str] | None = None,
@@ -178,7 +179,7 @@ def _machine() -> Example:
     text = machine_rules.unknown_sessions(()) + machine_rules.render(
         machine, epochs, [UPLINK], limits
     )
-    description = "It has one tenant. Further ones add elements and counters, but no rules."
+    description = "It has one tenant. More tenants add elements and counters, but no rules."
     return Example("Machine of a shared gateway", description, {f"inet {machine_table.NAME}": text})
 
 

@@ -25,17 +25,17 @@ PHONE = {"width": 390, "height": 844, "deviceScaleFactor": 1, "mobile": True}
 
 
 def exchange_packets(lab: Inventory) -> None:
-    """Let the first agent reach the other agents, and each tenant's second host its first."""
+    """Ping all agents from the first, and each tenant's first host from its second."""
     pings = [(lab.agents[0].netns, str(agent.eids[0])) for agent in lab.agents[1:]]
     pings += [(host.netns, FIRST_ADDRESS) for host in lab.hosts[1::2]]
     for netns, address in pings:
         Namespace(netns).run("ping", "-c3", address)
 
 
-def photograph_fleet(window: Browser) -> None:
-    """Take the first page, the tenants, the contacts, and the dialog that invites a host."""
+def capture_fleet(window: Browser) -> None:
+    """Capture the overview, the tenants, the contacts, and the dialog that invites a host."""
     window.says("#health", "healthy")
-    window.says("h1", "8 of 8 hosts online")
+    window.says("h1", "8 of 8 peers online")
     window.wait_for(".timeline [data-event]")
     window.shot(PICTURES / "fleet.png")
     window.go("tenants")
@@ -43,6 +43,8 @@ def photograph_fleet(window: Browser) -> None:
     window.shot(PICTURES / "tenants.png")
     window.click('tr[data-key="acme"]')
     window.says("#tenant-facts", COMPANIES["acme"])
+    window.wait_for("#billable")
+    window.run("document.getElementById('usage').scrollIntoView(false); scrollBy(0, 16)")
     window.shot(PICTURES / "tenant.png")
     window.go("contacts")
     window.wait_for('.map [data-peer="cpe-berlin-01"]')
@@ -56,8 +58,8 @@ def photograph_fleet(window: Browser) -> None:
     window.keys(Keys.ESCAPE)
 
 
-def photograph_suspension(window: Browser, name: str) -> None:
-    """Take a peer's panel, and after its suspension the peers and the audit trail."""
+def capture_suspension(window: Browser, name: str) -> None:
+    """Capture a peer's panel, and after its suspension the peers and the audit trail."""
     row = f'tr[data-key^="{name},"]'
     window.go("peers")
     window.click(row)
@@ -83,8 +85,8 @@ def photograph_suspension(window: Browser, name: str) -> None:
     window.keys("t")
 
 
-def photograph_dead_server(window: Browser, lab: Inventory) -> None:
-    """Kill the last server, and take the cluster view."""
+def capture_dead_server(window: Browser, lab: Inventory) -> None:
+    """Kill the last server, and capture the cluster view."""
     victim = lab.servers[-1]
     for pid in filter(None, victim.pids.values()):
         os.kill(pid, signal.SIGKILL)
@@ -102,9 +104,9 @@ def main() -> None:
         exchange_packets(lab)
         with proxied(lab.servers[0].admin_socket, "--admin") as ui, browser(1360) as window:
             window.open(ui.address)
-            photograph_fleet(window)
-            photograph_suspension(window, "cpe-hamburg-02")
-            photograph_dead_server(window, lab)
+            capture_fleet(window)
+            capture_suspension(window, "cpe-hamburg-02")
+            capture_dead_server(window, lab)
 
 
 if __name__ == "__main__":

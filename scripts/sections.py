@@ -15,7 +15,8 @@ from wgmap_agent.config import DataSection
 from wgmap_agent.core.settings import Settings
 from wgmap_agent.gateway.core import MAX_DEVICES
 from wgmap_cluster.config import ETCD_PORT, ControlSection, MeshSection
-from wgmap_cluster.rate_limit import TENANT_SHARE
+from wgmap_cluster.runtime.rate_limit import TENANT_SHARE
+from wgmap_cluster.setup.api_setup import PORT as API_PORT
 from wgmap_cluster.state.commands import MAX_SERVERS
 from wgmap_cluster.state.events import MAX_EVENTS
 from wgmap_cluster.state.invitations import MAX_KEYS
@@ -33,14 +34,14 @@ from bench.samples import KERNEL_BACKEND, group, read_published  # noqa: E402
 
 
 def table(head: tuple[str, ...], rows: Iterable[tuple[str, ...]]) -> str:
-    """Return a Markdown table; bars in cells are escaped."""
+    """Return a Markdown table; pipe characters in cells are escaped."""
     lines = [head, tuple("---" for _ in head), *rows]
     escaped = ([cell.replace("|", "\\|") for cell in row] for row in lines)
     return "".join("| " + " | ".join(row) + " |\n" for row in escaped)
 
 
 class _Results:
-    """The published samples of a benchmark whose cases start with a prefix, without the prefix."""
+    """A benchmark's published samples for the cases with a prefix, which is cut off their names."""
 
     def __init__(self, benchmark: str, prefix: str = "", top_cases: Collection[str] = ()) -> None:
         """``top_cases`` selects among the benchmark's cases; by default all count."""
@@ -55,7 +56,7 @@ class _Results:
 
     @property
     def backend(self) -> str:
-        """The name of the WireGuard on which the samples were measured."""
+        """The WireGuard implementation on which the samples were measured."""
         is_kernel = self._records[0].origin.machine.endswith(KERNEL_BACKEND)
         return KERNEL_BACKEND if is_kernel else "wireguard-go"
 
@@ -185,7 +186,7 @@ def _hostile() -> str:
         lost = results.median(f"{attack}/attacked", "lost")
         load = results.median(f"{attack}/attacked", "extra processor load")
         rows.append((attack, *cells, f"{lost:.0f}", f"{load:+.1f} %"))
-    head = ("the hostile peer sends", "median", "ratio", "99 %", "ratio", "lost", "processor")
+    head = ("the hostile peer sends", "median", "ratio", "99 %", "ratio", "lost", "CPU load")
     return results.table(head, rows)
 
 
@@ -200,7 +201,7 @@ def _growth() -> str:
             100_000,
         ),
         (
-            "longest stop of the replica's loop",
+            "longest stall of the replica's event loop",
             "replica/all/{:,} peers",
             "longest stop",
             10_000,
@@ -248,7 +249,7 @@ def _policy() -> str:
     comparisons = (
         ("first reply from a new peer, without delay", "first reply", "first reply", "{:.1f} ms"),
         ("TCP throughput", "throughput", "throughput", "{:,.0f} Mbit/s"),
-        ("processor time of a lookup, 10,000 rules", "lookups", "processor time", "{:.1f} µs"),
+        ("CPU time of a lookup, 10,000 rules", "lookups", "processor time", "{:.1f} µs"),
     )
     rows = []
     for title, case, metric, form in comparisons:
@@ -317,7 +318,7 @@ def _devices() -> str:
         elif case == "flood/flooded":
             rate, lost, sent = (results.median(case, m) for m in ("initiations", "lost", "sent"))
             rows.append(
-                (f"{rate:,.0f} false initiations a second", f"{lost:.0f} of {sent:,.0f} lost")
+                (f"{rate:,.0f} forged initiations a second", f"{lost:.0f} of {sent:,.0f} lost")
             )
         elif kind == "failover":
             pauses = results.values(case, "first reply")
@@ -360,11 +361,11 @@ def _headline() -> str:
     move_s = _Results("roaming", "moves/").median("both move at once/wgmap", "pause")
     rows = (
         (
-            "median time from a name to a stranger's first reply",
+            "median time from a name to a new peer's first reply",
             f"**{ratio('name'):.2f} times** that of DNS and WireGuard configured by hand",
         ),
         (
-            "median time from an address to a stranger's first reply",
+            "median time from an address to a new peer's first reply",
             f"**{ratio('strangers'):.2f} times** that of WireGuard configured by hand",
         ),
         ("longest pause in lookups when a server is killed", f"**{pause_ms:,.0f} ms**"),
@@ -373,7 +374,7 @@ def _headline() -> str:
             f"**{move_s:.2f} s**",
         ),
     )
-    head = f"[measured](docs/benchmarks.md) with {pauses.backend}, at 20 ms one-way delay"
+    head = f"[measured](docs/internals/benchmarks.md) with {pauses.backend}, at 20 ms one-way delay"
     return table((head, ""), rows)
 
 
@@ -455,8 +456,17 @@ def _sizing() -> str:
                 "measured" if agents in (sizing.SMALL_RUN, sizing.LARGE_RUN) else basis,
             )
         )
-    head = ("agents", "servers to buy", "busy cores", "responder's core", "memory", "outgoing")
-    return table((*head, "all return in", "idle cost is"), rows)
+    head = (
+        "agents",
+        "servers to buy",
+        "CPU cores in use",
+        "load of the responder",
+        "memory in use",
+        "outgoing traffic",
+        "time to re-register all agents",
+        "basis",
+    )
+    return table(head, rows)
 
 
 def _first_limit() -> str:
@@ -478,7 +488,8 @@ def _idle_tenants() -> str:
         (f"{sizing.PAIR_TENANTS}, or one pair", f"{100 * share * sizing.PAIR_TENANTS:.0f} %"),
         (f"about {round(1 / share, -2):,.0f}", "all of it"),
     )
-    return table(("idle tenants on all pairs", "core of each of three responders (computed)"), rows)
+    head = ("idle tenants on all pairs", "load of the responder, with three servers (computed)")
+    return table(head, rows)
 
 
 def _pair_size() -> str:
@@ -486,8 +497,8 @@ def _pair_size() -> str:
     for tenants in (100, sizing.PAIR_TENANTS):
         cores, memory_gb, failover_s = sizing.estimate_pair(tenants)
         rows.append((str(tenants), f"{cores:.1f}", f"{memory_gb:.0f} GB", f"{failover_s:.0f} s"))
-    failover = f"failover of all, with {sizing.PAIR_CORES} cores"
-    return table(("idle tenants (computed)", "busy cores", "memory", failover), rows)
+    failover = f"time for all to fail over, with {sizing.PAIR_CORES} cores"
+    return table(("idle tenants (computed)", "CPU cores in use", "memory in use", failover), rows)
 
 
 def _returns() -> str:
@@ -551,6 +562,12 @@ def _ports() -> str:
         (f"UDP {DEVICE_PORT}", "members of a gateway", "devices", "`wgmap group set --port`"),
         (f"UDP {FIRST_PORT} to {LAST_PORT}", "shared gateways", "devices and hosts", "fixed"),
         ("TCP 443", "map servers, if set", "hosts without UDP", "`control.tls_port`"),
+        (
+            f"TCP {API_PORT}",
+            "map servers, if the API is open",
+            "shared gateways, the web UI and API clients",
+            "`wgmap-server open-api`",
+        ),
         (f"TCP {ETCD_PORT}", "members of etcd, if used", "map servers", "`etcd.endpoints`"),
     )
     return table(("port", "open on", "for", "setting"), rows)
@@ -562,20 +579,24 @@ def _limits() -> str:
         ("map servers", f"{MAX_SERVERS}", "fixed"),
         ("tenants", f"{MAX_TENANTS:,}", "fixed"),
         ("peers of a tenant", f"{TENANT_PEERS:,}", "`--max-peers`; `default` has no limit"),
-        ("memory of a tenant's rows", f"{TENANT_BYTES // 10**6} MB", "`--max-bytes`; likewise"),
+        ("memory for a tenant's data", f"{TENANT_BYTES // 10**6} MB", "`--max-bytes`; likewise"),
         ("tokens", f"{MAX_TOKENS:,}", "fixed"),
         ("tunnels of all invitations", f"{MAX_KEYS:,}", "fixed; `wgmap status` warns before"),
-        ("those and all hosts, with wireguard-go on a server", f"{MAX_PEERS:,}", "likewise"),
+        ("hosts and invitations, with wireguard-go on a server", f"{MAX_PEERS:,}", "likewise"),
         ("events that the cluster's feed replays", f"{MAX_EVENTS:,}", "fixed"),
         ("prefixes of a peer", f"{MAX_PREFIXES}", "fixed"),
         ("tunnels of a host at a time", f"{Settings().max_tunnels:,}", "fixed"),
         ("devices of a gateway at a time", f"{MAX_DEVICES:,}", "fixed"),
         # The pool and the gateway's address are two of a group's prefixes.
-        ("[sites](stock-routers.md#limits) of a gateway", f"{MAX_PREFIXES - 2}", "fixed"),
+        (
+            "[sites](../customers/stock-routers.md#limits) of a gateway",
+            f"{MAX_PREFIXES - 2}",
+            "fixed",
+        ),
         (
             "tenants of a shared gateway",
             f"{SLOTS:,}",
-            "[plan far fewer](shared-gateways.md#size)",
+            "[plan far fewer](../customers/shared-gateways.md#size)",
         ),
         ("hosts without UDP", f"{MAX_ADMITTED:,}", "fixed; each host connects to every server"),
         ("of those, of one tenant", f"{MAX_ADMITTED // TENANT_SHARE:,}", "fixed"),
@@ -587,14 +608,14 @@ def _limits() -> str:
         ),
         ("relayed traffic of a server", f"{control.relay_total} MB/s", "`control.relay_total`"),
     )
-    return table(("what", "at most", "setting"), rows)
+    return table(("resource", "at most", "setting"), rows)
 
 
 def _decisions() -> str:
     lines = []
     for path in sorted((ROOT / "docs/adr").glob("*.md")):
         _, number, title = path.read_text().splitlines()[0].split(maxsplit=2)
-        lines.append(f"{number} [{title}](adr/{path.name})\n")
+        lines.append(f"{number} [{title}](../adr/{path.name})\n")
     return "".join(lines)
 
 
@@ -642,7 +663,7 @@ SECTIONS: dict[str, Callable[[], str]] = {
 
 
 def fill_sections(text: str) -> str:
-    """Return a page with its sections up to date."""
+    """Return a page's text with its generated sections brought up to date."""
     return re.sub(
         rf"(?s)(<!-- ({'|'.join(SECTIONS)}) -->).*?(<!-- /\2 -->)",
         lambda match: f"{match[1]}\n\n{SECTIONS[match[2]]()}\n{match[3]}",

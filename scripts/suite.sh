@@ -41,7 +41,7 @@ root() { # SUITE OPTION...
     echo "$directory"
 }
 
-# The root gets its name when it is complete, so an interrupted run leaves nothing that looks usable.
+# The root is renamed into place when complete, so an interrupted run leaves no partial one.
 bootstrap() { # DIRECTORY SUITE OPTION...
     local options=("${@:3}") mirrors=()
     work=$(mktemp -d "$1.XXXXXX")

@@ -19,7 +19,7 @@ pip=("$work/venv/bin/python" -m pip --quiet --disable-pip-version-check)
     --wheel-dir "$work/wheels" -r deploy/requirements.lock
 "${pip[@]}" wheel --no-deps --no-build-isolation --no-index --wheel-dir "$work/wheels" .
 
-# What is missing in it is found here, not on the first host.
+# A missing wheel is detected here, not on the first host.
 "${pip[@]}" install --dry-run --ignore-installed --no-index --find-links "$work/wheels" 'wgmap[etcd]'
 
 "${pip[@]}" download --no-index --find-links "$work/wheels" --dest "$work/house" wgmap

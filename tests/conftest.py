@@ -20,7 +20,7 @@ from support import contained, diagnostics, lanes
 from wgmap.daemon import collector
 from wgmap.net.nftables import text_rules
 from wgmap_chaos.lab.waiting import time_scale
-from wgmap_cluster import rate_limit
+from wgmap_cluster.runtime import rate_limit
 
 OBJECTS_PER_COLLECTION = 20_000  # Simulations make many objects; the interpreter's default is 700.
 
@@ -32,7 +32,7 @@ settings.register_profile("verdict", settings.default, phases=[Phase.explicit, P
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Contain the run, and make SIGTERM run the fixtures' cleanup as Ctrl-C does."""
+    """Isolate the test run in namespaces, and make SIGTERM run fixture cleanup as Ctrl-C does."""
     if contained.is_allowed() and not _is_worker(config) and not OUTSIDE & os.environ.keys():
         contained.contain()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
@@ -64,11 +64,11 @@ def _restore_logging() -> Iterator[None]:
 
 
 @pytest.fixture(autouse=True, scope="session")
-def _stop_processor_clock() -> Iterator[None]:
-    """Make work free for every ``ProcessorBudget`` in this process, unless a test sets a price.
+def _stop_cpu_clock() -> Iterator[None]:
+    """Make work free for every ``CpuBudget`` in this process, unless a test sets a cost.
 
-    A budget refills by the clock that a test simulates. With real charges, the outcome would depend
-    on the machine's speed and on pauses of the garbage collector.
+    A budget refills by the clock that a test simulates. With real CPU time charged, the outcome
+    would depend on the machine's speed and on pauses of the garbage collector.
     """
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(rate_limit, "thread_time", lambda: 0.0)
@@ -77,7 +77,7 @@ def _stop_processor_clock() -> Iterator[None]:
 
 @pytest.fixture(autouse=True, scope="session")
 def _scale_nft_timeout() -> Iterator[None]:
-    """Give nft the lab's patience: an emulated kernel takes seconds to load its modules."""
+    """Scale nft's timeout like the lab's: an emulated kernel takes seconds to load its modules."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(text_rules, "NFT_TIMEOUT_S", text_rules.NFT_TIMEOUT_S * time_scale())
         yield
@@ -156,7 +156,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
-    """Let a real-time test take turns with its group in other runs on this machine.
+    """Serialise a real-time test with its group in other pytest runs on this machine.
 
     The lock is taken before the test's timeout starts.
     """
@@ -172,15 +172,15 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     """Lower the priority of a worker that runs no real-time test."""
     diagnostics.forget()
     if _is_worker(item.config):
-        _weigh(0 if _real_time_group(item.nodeid) else NICE)
+        _set_priority(0 if _real_time_group(item.nodeid) else NICE)
 
 
 @cache
-def _weigh(nice: int) -> None:
-    """Set the priority of this process and of its children.
+def _set_priority(nice: int) -> None:
+    """Set the scheduling priority of this process and of its children.
 
-    With autogroups the kernel shares the processors among sessions (sched(7)). Each server of a lab
-    is a session, and would otherwise get as much time as all tests together.
+    With autogroups the kernel shares the CPUs among sessions (sched(7)). Each server of a lab is a
+    session, and would otherwise get as much CPU time as all tests together.
     """
     if os.getsid(0) != os.getpid():
         os.setsid()

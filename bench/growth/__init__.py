@@ -1,4 +1,4 @@
-"""The growth of costs with the fleet, and the work that more servers share."""
+"""How server costs grow with the number of peers, and how more servers share the load."""
 
 from bench.growth import hosts, replica, revocation, sharing
 from bench.runner import Benchmark

@@ -23,7 +23,7 @@ SITUATIONS = {  # each with its number of seeds
 
 
 def measure(run: Run) -> Iterator[Sample]:
-    """Yield the mean counts over several seeds."""
+    """Yield one host's mean message counts in each situation, over several seeds."""
     for case, (situation, seeds) in SITUATIONS.items():
         labs = map(HostAndServers, range(run.size(seeds, short=1)))
         loads = [lab.load_of(situation) for lab in labs]

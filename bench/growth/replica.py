@@ -1,8 +1,8 @@
-"""The longest stop of the replica's event loop during each kind of work on all peers.
+"""The longest stall of the replica's event loop during each operation that covers all peers.
 
-The replica's own classes run in this process, without a log. Another process plays wireguard-go.
-A stop is the processor time that this process uses between two turns of its loop. That includes
-threads, because they hold the interpreter's lock, and excludes other work on the machine.
+The replica's own classes run in this process, without a log. Another process simulates
+wireguard-go. A stall is the CPU time that this process uses between two iterations of its loop.
+That includes threads, because they hold the GIL, and excludes other work on the machine.
 """
 
 import asyncio
@@ -35,7 +35,7 @@ SUCCESS = b"errno=0\n\n"
 
 
 def measure(run: Run) -> Iterator[Sample]:
-    """Measure each kind of work at each size. "all" is the longest stop of one repetition."""
+    """Measure each operation at each fleet size. "all" is the longest stall of one repetition."""
     for size in run.size((10_000, 100_000), short=(100,)):
         machine = _filled_machine(size)
         for _ in range(run.size(3, short=1)):
@@ -52,16 +52,16 @@ def measure(run: Run) -> Iterator[Sample]:
 
 
 class Workloads:
-    """The kinds of work on all peers."""
+    """The replica's operations that cover all peers, such as writing a snapshot."""
 
     def __init__(self, machine: Machine, device: WireGuardInterface, directory: Path) -> None:
         self._machine = machine
         self._device = device
         self._control = ControlPeers(self._open_wireguard, machine, directory / "endpoints")
-        self._pieces: list[bytes] = []
+        self._chunks: list[bytes] = []
 
     async def run_all(self) -> dict[str, float]:
-        """Return the longest stop in seconds, by the kind of work."""
+        """Run each operation, and return its longest event loop stall in seconds."""
         collecting = asyncio.create_task(memory.collect())
         await asyncio.sleep(0)  # The first collection is part of the start of the process.
         workloads = {
@@ -96,11 +96,11 @@ class Workloads:
             await asyncio.sleep(2 * TURN_S)
 
     async def _write_snapshot(self) -> None:
-        self._pieces = await asyncio.to_thread(list, self._machine.snapshot())
+        self._chunks = await asyncio.to_thread(list, self._machine.snapshot())
 
     async def _load_snapshot(self) -> None:
         previous = self._machine.state
-        install = await asyncio.to_thread(self._machine.load, iter(self._pieces))
+        install = await asyncio.to_thread(self._machine.load, iter(self._chunks))
         install()
         await asyncio.to_thread(previous.free_peers)
 
@@ -132,7 +132,7 @@ def _filled_machine(size: int) -> Machine:
 
 
 def _play_device(connection: socket.socket, machine: Machine) -> None:
-    """Accept all changes. The first reading has no peers; later ones have all, with new traffic."""
+    """Simulate wireguard-go. Its first dump has no peers; later ones have all, with new traffic."""
     readings = itertools.count()
     request = b""
     with connection.makefile("rb") as lines:

@@ -1,7 +1,7 @@
 """The work of one responder for the same fleet, with three and with six servers.
 
 Real agents choose the servers, and real responders answer, in the simulator of the tests. The work
-is the processor time in a responder's handlers. It includes neither sockets nor idle timers.
+is the CPU time in a responder's handlers. It includes neither sockets nor idle timers.
 """
 
 import random
@@ -22,7 +22,7 @@ HANDLERS = ("admit", "serve", "on_replica_message")
 
 
 class Work:
-    """The processor time and the datagrams of all responders together."""
+    """The CPU time and the datagrams of all responders together."""
 
     def __init__(self, lab: Lab) -> None:
         self.seconds = 0.0
@@ -45,7 +45,7 @@ class Work:
 
 
 def measure(run: Run) -> Iterator[Sample]:
-    """Let both fleets make the same contacts, in turns, so that the machine treats them alike."""
+    """Make the same contacts in both clusters, interleaved so that CPU noise affects both alike."""
     agents, seconds = run.size((40, 1200), short=(3, 120))
     labs = [_start_lab(servers, agents) for servers in (3, 6)]
     works = [Work(lab) for lab in labs]

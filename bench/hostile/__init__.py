@@ -31,7 +31,7 @@ NONCE = slice(4, 12)  # RFC 9301, section 5.2
 
 
 def measure(attack: Attack, run: Run) -> Iterator[Sample]:
-    """Start fresh responders, let the attack spend its bursts, and time the honest lookups."""
+    """Start responders, let the attack use up its burst allowance, and time the honest lookups."""
     rows = attacks.rows(is_hostile_large=attack.is_large)
     with ExitStack() as stack:
         stack.enter_context(run.private_network())
@@ -48,7 +48,7 @@ def measure(attack: Attack, run: Run) -> Iterator[Sample]:
         if attack.is_popular:
             subscribe_to_attacker()
         stack.enter_context(forked(processes.run_attacker, attack))
-        # A lookup should wait for a responder's other work, and never for a processor.
+        # A lookup should wait for a responder's other work, and never for a CPU.
         stack.enter_context(run.real_time(responders.values()))
         time_lookups(run.size(4.0, short=0.0))
         meter = Meter({server: [pid] for server, pid in responders.items()})

@@ -57,7 +57,7 @@ def _key(peer: int) -> bytes:
 
 @cache
 def rows(*, is_hostile_large: bool) -> tuple[Row, ...]:
-    """Return the tables of the network."""
+    """Return the table rows of the benchmark's network, for loading into a responder."""
     return tuple(_rows(is_hostile_large=is_hostile_large))
 
 
@@ -95,7 +95,7 @@ def _repeat(*datagrams: bytes) -> Callable[[], Iterator[bytes]]:
 
 
 def _contacts() -> Iterator[bytes]:
-    """Notify hosts that never acknowledge, and ask for a report of each attempt."""
+    """Return lookups that notify offline hosts, and request a report of each attempt."""
     token = SyncToken(bytes(16), NOTHING_HELD, TRACED).encode()
     return itertools.cycle([lookup(peer, nonce=NOTIFIES | peer, token=token) for peer in OFFLINE])
 
@@ -127,7 +127,7 @@ def _dense(head: bytes, size: int) -> bytes:
 
 
 def _registers(prefixes: int, endpoints: int) -> Iterator[bytes]:
-    """Change every endpoint in each registration."""
+    """Yield Map-Registers, each of which changes every endpoint."""
     rloc = IPv4Address(address(HOSTILE))
     rng = random.Random(1)
     versions = []
@@ -142,7 +142,7 @@ def _registers(prefixes: int, endpoints: int) -> Iterator[bytes]:
 
 
 def _first_parts() -> Iterator[bytes]:
-    """Begin messages and end none, so that each part evicts another."""
+    """Yield first parts of messages that never complete, so that each evicts another."""
     long_messages = (number.to_bytes(2) * parts.PACKET_BYTES for number in range(1000))
     return itertools.cycle(
         [parts.split(message, parts.PACKET_BYTES)[0] for message in long_messages]
@@ -155,7 +155,7 @@ def _query(name: bytes) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class Attack:
-    """The datagrams of the hostile peer and their rate, which always exceeds its budget."""
+    """The datagrams of one attack and their rate, which always exceeds the peer's rate limit."""
 
     name: str
     datagrams: Callable[[], Iterator[bytes]]

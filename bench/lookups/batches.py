@@ -1,4 +1,4 @@
-"""A server's processor time for each kind of message of ordinary ``hosts``, when it is busy.
+"""A server's CPU time for each kind of message of ordinary ``hosts``, when it is busy.
 
 Messages come in batches, so the responder seldom wakes up for a single one. These costs therefore
 decide how much a server can do, and ``bench.sizing`` uses them.
@@ -41,19 +41,19 @@ def measure(run: Run) -> Iterator[Sample]:
 
 
 def measure_answers(run: Run, udp: socket.socket) -> Iterator[Sample]:
-    """Let the kinds of message take turns. Each host asks twice beforehand, to fill caches."""
+    """Measure each kind of message in turn. Each host sends two first, to warm the caches."""
     size = run.size(5000, short=200)
     count = run.size(1000, short=BATCH)
     rng = random.Random(1)
     with start_responder(run, udp, size) as (pid, fleet):
         everybody = hosts.all_hosts(size)
         _exchange(fleet, [_lookup(fleet, host, host.prefixes[0], rng) for host in everybody])
-        _exchange(fleet, [_sign_of_life(fleet, host, rng) for host in everybody])
+        _exchange(fleet, [_liveness_probe(fleet, host, rng) for host in everybody])
         members = [member for tenant in hosts.tenants(size) for member in hosts.members(tenant)]
         kinds: dict[str, Callable[[], Request]] = {
             "contact": partial(fleet.lookup, is_contact=True),
             "lookup": partial(fleet.lookup, is_contact=False),
-            "sign of life": lambda: _sign_of_life(fleet, rng.choice(everybody), rng),
+            "sign of life": lambda: _liveness_probe(fleet, rng.choice(everybody), rng),
             "heartbeat": lambda: _heartbeat(rng.choice(members)),
             "poll": lambda: _poll(rng.choice(members), rng),
         }
@@ -108,8 +108,8 @@ def _lookup(fleet: Fleet, host: Host, prefix: IPNetwork, rng: random.Random) -> 
     return Request(host.control_address.packed, data)
 
 
-def _sign_of_life(fleet: Fleet, host: Host, rng: random.Random) -> Request:
-    """Return the request of ``Servers.ping``, which asks for the server's own record."""
+def _liveness_probe(fleet: Fleet, host: Host, rng: random.Random) -> Request:
+    """Return the liveness probe of ``Servers.ping``: a lookup of the server's own record."""
     return _lookup(fleet, host, host_prefix(CONTROL_PREFIX[1]), rng)
 
 
@@ -120,7 +120,7 @@ def _heartbeat(member: Host) -> Request:
 
 
 def _poll(member: Host, rng: random.Random) -> Request:
-    """Return the query for changes of a member that is up to date with the fake replica."""
+    """Return the poll for changes of a gateway that is up to date with the fake replica."""
     query = devices.ChangeQuery(rng.getrandbits(63), hosts.CLUSTER_ID, position=1)
     return Request(member.control_address.packed, devices.encode(query))
 

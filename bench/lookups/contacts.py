@@ -1,4 +1,4 @@
-"""A responder's processor time for a first contact, in a small and in a large fleet.
+"""A responder's CPU time for a first contact, in a small and in a large fleet.
 
 Two responders with their usual limits take turns, for ordinary ``hosts``. A contact is a lookup,
 its reply, the destination's notification and its acknowledgement. Contacts come singly, which is
@@ -18,7 +18,7 @@ PAUSE_S = 0.003  # Each of three servers with 100,000 agents has about this long
 
 
 def measure(run: Run) -> Iterator[Sample]:
-    """Let both fleets make contacts in turns, so that the machine treats them alike."""
+    """Time first contacts in both fleets, interleaved so that machine noise affects both alike."""
     sizes = run.size((1000, 100_000), short=(100, 200))
     contacts = run.size(1000, short=10)
     with network(run) as udp, ExitStack() as stack:

@@ -48,7 +48,7 @@ _RECORD_COUNT = 3  # the offset in a Map-Notify (RFC 9301, section 5.7)
 
 
 class Request(NamedTuple):
-    """A message to a responder, which one answer to its sender completes."""
+    """A message to a responder, which is complete when its sender gets one answer."""
 
     sender: bytes  # the packed control address
     data: bytes

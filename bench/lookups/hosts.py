@@ -46,36 +46,36 @@ class Host:
 
     @property
     def number(self) -> int:
-        """The number of its peer."""
+        """The host's peer number."""
         return self.tenant * PEERS_PER_TENANT + self.index
 
     @property
     def name(self) -> str:
-        """The name of its peer."""
+        """The host's peer name."""
         return f"host-{self.number}"
 
     @property
     def control_key(self) -> bytes:
-        """The key of its control tunnels."""
+        """The public key of the host's control tunnels."""
         return derive_key(f"control {self.number}")
 
     @property
     def data_key(self) -> bytes:
-        """The key of its data tunnels."""
+        """The public key of the host's data tunnels."""
         return derive_key(f"data {self.number}")
 
     @cached_property
     def control_address(self) -> IPv6Address:
-        """The source of its messages."""
+        """The host's address in the control tunnels, which is the source of its messages."""
         return control_address(CONTROL_PREFIX, PublicKey(self.control_key))
 
     @cached_property
     def prefixes(self) -> tuple[IPNetwork, ...]:
-        """Its overlay addresses, with IPv4 first."""
+        """The host's overlay addresses, with IPv4 first."""
         return tuple(host_prefix(network[1 + self.index]) for network in OVERLAY)
 
     def request(self, prefix: IPNetwork, nonce: int, token: SyncToken) -> bytes:
-        """Return its agent's Map-Request for a prefix."""
+        """Return the Map-Request that the host's agent sends for a prefix."""
         record = RequestRecord(Eid(prefix, self.tenant))
         own = next(own for own in self.prefixes if own.version == prefix.version)
         source = Eid(own, self.tenant)
@@ -83,7 +83,7 @@ class Host:
         return codec.encode(MapRequest(nonce, rlocs, (record,), source, xtr=token.xtr()))
 
     def registration(self, nonce: int, token: SyncToken) -> bytes:
-        """Return its agent's Map-Register. Each nonce has another port at the NAT."""
+        """Return the Map-Register of the host's agent. Each nonce has a different NAT port."""
         locator = Locator(
             FIRST_PUBLIC_ADDRESS + self.number,
             FIRST_PORT + nonce,

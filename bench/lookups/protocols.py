@@ -68,7 +68,7 @@ def measure(run: Run) -> Iterator[Sample]:
 async def compare(
     lab: Lab, client_classes: Mapping[str, Callable[[str], Any]], rounds: int
 ) -> dict[str, list[float]]:
-    """Look the second agent up in every way, and return the latencies of each in ms."""
+    """Look the second agent up with each protocol, and return the latencies of each in ms."""
     source, target = lab.file.agents
     server = str(lab.file.servers[0].control)
     eid = target.eids[0]

@@ -1,7 +1,7 @@
 """The rate of lookups with ten to a million mappings (figure 8 of the paper).
 
-A load generator asks three servers in turns, over loopback: a minimal map server in C, an echo
-server in C, and the responder. The rate is per second of the server's processor time, which
+A load generator queries three servers in turn, over loopback: a minimal map server in C, an echo
+server in C, and the responder. The rate is per second of the server's CPU time, which
 depends little on other work on the machine.
 
 The hosts are those of the paper, with one address and no NAT or tenant, because the server in C
@@ -33,7 +33,7 @@ from bench.support.usage import Meter
 from wgmap.lisp.codec import acknowledgement
 from wgmap.lisp.messages import LISP_PORT
 from wgmap.net.udp import open_socket
-from wgmap_cluster import watchdog
+from wgmap_cluster.runtime import watchdog
 from wgmap_cluster.state.state import State
 
 ADDRESS = IPv4Address("127.0.0.1")
@@ -59,7 +59,7 @@ def measure(run: Run) -> Iterator[Sample]:
 
 
 def measure_size(run: Run, programs: Path, mappings: int, *, with_keys: bool) -> Iterator[Sample]:
-    """Start the three servers with this many mappings, and ask them in turns."""
+    """Start the three servers with this many mappings, and measure each one's lookup rate."""
     seconds = run.size(1.0, short=0.3)
     condition = f"{'with' if with_keys else 'without'} keys/{mappings:,} mappings"
     with (

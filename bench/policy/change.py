@@ -108,7 +108,7 @@ def measure(run: Run) -> Iterator[Sample]:
 
 
 async def _change(directory: Path, size: int, peers_each: int, texts: Sequence[str]) -> list[float]:
-    """Start with the first policy, and return the duration of the switch to each of the others."""
+    """Apply the first policy, and return how long the switch to each further policy takes."""
     first, *others = map(tables.policy_rows, texts)
     indexes = itertools.count(1)
     durations_s = []
@@ -122,9 +122,9 @@ async def _change(directory: Path, size: int, peers_each: int, texts: Sequence[s
             await fake_replica.fill(link, rows, next(indexes), fake_replica.LEASE_S)
             await started
             await agents.subscribe(peers_each)
-            for *pieces, switch in others:
-                for piece in pieces:
-                    link.send(Frame(next(indexes), (piece,)))
+            for *chunks, switch in others:
+                for chunk in chunks:
+                    link.send(Frame(next(indexes), (chunk,)))
                 await agents.take_notifications()
                 switched_at = now()
                 link.send(Frame(next(indexes), (switch,)))

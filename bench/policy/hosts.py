@@ -1,4 +1,4 @@
-"""The costs of a policy at real agents. Two equal labs take turns, and one of them has a policy."""
+"""The cost of access rules at real agents, in two equal labs of which one has a policy."""
 
 import asyncio
 import itertools

@@ -1,4 +1,4 @@
-"""A responder's processor time for a lookup, without a policy and with a rule for each peer.
+"""A responder's CPU time for a lookup, without a policy and with a rule for each peer.
 
 Two responders with the same peers take turns. Every lookup is allowed, and the verdicts are cached.
 """
@@ -18,7 +18,7 @@ from wgmap_cluster.state.state import State
 
 
 def measure(run: Run) -> Iterator[Sample]:
-    """Look up random peers of 10,000."""
+    """Measure the CPU time per lookup among 10,000 peers, without and with a policy."""
     size = run.size(10_000, short=10)
     seconds = run.size(1.0, short=0.3)
     policies = {"without": [], "with": tables.policy_rows(tables.many_rules(size, 1000))}

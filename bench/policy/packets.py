@@ -34,7 +34,7 @@ LOST_AFTER_S = 5.0
 
 
 def measure(run: Run) -> Iterator[Sample]:
-    """Let the filters and the numbers of grants take turns."""
+    """Measure the CPU time per packet for each filter and each number of grants, interleaved."""
     packets = run.size(5_000, short=500)
     with (
         run.private_network(),

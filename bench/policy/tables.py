@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from bench.lookups import tables
 from wgmap_chaos.workloads.policies import rule
 from wgmap_cluster.policy import file
-from wgmap_cluster.state.rows import POLICY_PIECE_BYTES, Peer, Policy, PolicyPiece, Row
+from wgmap_cluster.state.rows import POLICY_CHUNK_BYTES, Peer, Policy, PolicyPiece, Row
 
 PORTS = 100  # different ones in a policy with many rules
 
@@ -37,11 +37,11 @@ def many_rules(count: int, first_port: int) -> str:
 
 
 def policy_rows(text: str) -> list[Row]:
-    """Return the pieces of a policy, and last the row that puts it in force."""
+    """Return the rows with a policy's chunks, followed by the row that activates it."""
     data = file.parse(text).document.encode()
     digest = sha256(data).digest()
-    pieces = (
-        PolicyPiece(0, digest, number, data[start : start + POLICY_PIECE_BYTES])
-        for number, start in enumerate(range(0, len(data), POLICY_PIECE_BYTES))
+    chunks = (
+        PolicyPiece(0, digest, number, data[start : start + POLICY_CHUNK_BYTES])
+        for number, start in enumerate(range(0, len(data), POLICY_CHUNK_BYTES))
     )
-    return [*pieces, Policy(0, digest, "", "bench")]
+    return [*chunks, Policy(0, digest, "", "bench")]

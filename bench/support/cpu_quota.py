@@ -1,4 +1,4 @@
-"""A limit on the processor time of one process ("CFS Bandwidth Control" in the kernel's docs)."""
+"""A limit on the CPU time of one process ("CFS Bandwidth Control" in the kernel's docs)."""
 
 import os
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""Processor time and memory of the processes that a benchmark watches."""
+"""CPU time and memory of the processes that a benchmark watches."""
 
 import time
 from collections.abc import Iterable, Mapping
@@ -12,7 +12,7 @@ from wgmap.clock import now
 class Meter:
     """Measures groups of processes, such as all replicas, from the moment of its creation.
 
-    The kernel counts processor time in steps of 10 ms, so measure for a second or longer. All
+    The kernel counts CPU time in steps of 10 ms, so measure for a second or longer. All
     methods raise psutil.NoSuchProcess if a process has ended.
     """
 
@@ -26,7 +26,7 @@ class Meter:
         self._cpu_at_start = {name: self._total_cpu_s(name) for name in groups}
 
     def cpu_s(self, name: str) -> float:
-        """Return the processor time of a group since the start, in seconds."""
+        """Return the CPU time of a group since the start, in seconds."""
         return self._total_cpu_s(name) - self._cpu_at_start[name]
 
     def cpu_percent(self, name: str) -> float:
@@ -47,7 +47,7 @@ class Meter:
 
 
 def cpu_s(process: psutil.Process) -> float:
-    """Return the processor time of a process and its ended children."""
+    """Return the CPU time of a process and its ended children."""
     times = process.cpu_times()
     clock = ~process.pid << 3 | 2  # as from clock_getcpuclockid(3); /proc counts in steps of 10 ms
     return time.clock_gettime(clock) + times.children_user + times.children_system

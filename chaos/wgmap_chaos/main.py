@@ -3,13 +3,11 @@
 import sys
 from collections.abc import Sequence
 
-import click
-
-from wgmap.cli.program import JSON_OPTION, finalize, run
+from wgmap.cli.program import JSON_OPTION, Program, finalize, run
 from wgmap_chaos.lab.cli import lab
 from wgmap_chaos.run.cli import COMMANDS
 
-program = click.Group(
+program = Program(
     "wgmap-chaos",
     commands=[lab, *COMMANDS],
     help="Run labs in network namespaces, inject faults, and check the results.",

@@ -87,7 +87,7 @@ class ControlSection(DocumentedSection):
     relay: bool = True
     """Relay WireGuard packets between agents whose NATs allow no direct path."""
     relay_ports: tuple[Port, ...] = Field(default=(51820,), min_length=1, max_length=64)
-    """Data ports of agents. The relay passes only UDP from and to these ports."""
+    """Data ports of agents. The relay forwards only UDP from and to these ports."""
     relay_rate: Megabytes = 10
     """Limit on the relayed traffic from one agent, in megabytes per second."""
     relay_total: Megabytes = 50
@@ -131,7 +131,7 @@ class MeshSection(DocumentedSection):
     """Entries of the log after which this server writes a snapshot. It keeps a tenth of them for
     servers that lag; one that lags further gets the snapshot."""
     peers: dict[NameField, HostPortField] = Field(default={})
-    """`NAME = "HOST[:PORT]"`: a further place at which to look for another server, with its
+    """`NAME = "HOST[:PORT]"`: an extra address at which to try another server, with its
     `mesh.port`. It is needed only when a majority of the servers get new addresses at once."""
 
 
@@ -151,7 +151,7 @@ class EtcdSection(DocumentedSection):
     prefix: Annotated[str, StringConstraints(max_length=200)] = "/wgmap/"
     """Prefix of all keys, ending in `/`. Each cluster needs its own, and it can't be changed."""
     ca: Path
-    """File of the authority that has signed etcd's certificates (PEM)."""
+    """File of the CA that has signed etcd's certificates (PEM)."""
     certificate: Path
     """File of the client certificate (PEM). Its common name is the etcd user."""
     key: Path
@@ -205,7 +205,7 @@ class MetricsSection(DocumentedSection):
 
 
 class BackupSection(DocumentedSection):
-    """``[backup]``: the daily backups, in the folder ``backups`` of the state directory."""
+    """``[backup]``: the daily backups, in the subdirectory ``backups`` of the state directory."""
 
     keep: int = Field(default=7, ge=0, le=1000)
     """Number of backups that are kept. 0 switches them off, and their alert too."""
@@ -215,14 +215,14 @@ class BackupSection(DocumentedSection):
 
 
 class OidcRole(DocumentedSection):
-    """``[[admin.oidc.roles]]``: the first entry that matches gives a person's rights."""
+    """``[[admin.oidc.roles]]``: maps ID token claims to roles. The first matching entry applies."""
 
     claim: Word = "groups"
     """Name of a claim of the ID token. People must not be able to set it themselves."""
     value: Word
     """The entry matches if the claim is this text, or a list that has it."""
     role: Literal["read", "operate", "admin"]
-    """The role, as for a token."""
+    """The role that a matching user gets, as for an API token."""
     tenant: NameField | None = None
     """Name of the only tenant that the person sees; absent: the whole cluster."""
     instance_id: int | None = Field(default=None, ge=0, lt=1 << 32)
@@ -248,7 +248,7 @@ class OidcSection(DocumentedSection):
     name_claim: Word = "email"
     """The claim that names a person in the audit trail. `email` needs `email_verified`."""
     ca: Path | None = None
-    """File of the authority of the provider's certificate (PEM); absent: the system's."""
+    """File of the CA of the provider's certificate (PEM); absent: the system's CAs."""
     roles: tuple[OidcRole, ...] = Field(min_length=1)
 
 
@@ -274,7 +274,7 @@ class AdminSection(DocumentedSection):
         """Return a TLS context with the certificate and its key. Raises ConfigError."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
-        context.options |= ssl.OP_NO_RENEGOTIATION  # It would evade the pace of handshakes.
+        context.options |= ssl.OP_NO_RENEGOTIATION  # It would bypass the handshake rate limit.
         assert self.certificate is not None, "the section was checked"
         try:
             context.load_cert_chain(self.certificate, self.key, password="")
@@ -308,5 +308,5 @@ class ServerConfig(Section):
 
     @property
     def mesh_port(self) -> int:
-        """The port in this server's row of the table of servers, which also tells the engine."""
+        """The mesh port that this server publishes to the cluster; NO_MESH if it uses etcd."""
         return NO_MESH if self.etcd else self.mesh.port

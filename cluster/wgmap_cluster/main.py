@@ -13,7 +13,7 @@ import click
 from wgmap.addresses import Endpoint, HostPort, IPNetwork, parse_network
 from wgmap.cli import unit
 from wgmap.cli.api_client import Client
-from wgmap.cli.program import JSON_OPTION, PATH, finalize, print_result, run
+from wgmap.cli.program import JSON_OPTION, PATH, Example, Program, finalize, print_result, run
 from wgmap.cli.progress import Progress
 from wgmap.clock import now
 from wgmap.errors import ConflictError, ExitCode, NotFoundError, UnavailableError, WgmapError
@@ -21,8 +21,8 @@ from wgmap_cluster.cli.backup import decrypt_option, revoke_option, send_restore
 from wgmap_cluster.cli.command import confirm, yes_option
 
 if TYPE_CHECKING:
-    from wgmap_cluster.api_setup import Opened
     from wgmap_cluster.config import ServerConfig
+    from wgmap_cluster.setup.api_setup import Opened
 
 UNIT = "wgmap-server.service"
 JOURNAL = "journalctl -u wgmap-server"
@@ -49,8 +49,33 @@ endpoint_option = click.option(
 )
 no_start_option = click.option("--no-start", is_flag=True, help="Do not start the service.")
 
+SECTIONS = {
+    "Set up a map server": ("init", "join", "restore", "open-api"),
+    "Run and maintain it": ("run", "reload", "check-config", "check-state"),
+}
+_INIT = Example("Create a cluster on this machine", "wgmap-server init --endpoint 192.0.2.1")
+_JOIN = Example(
+    "Add this machine to the cluster of ms1",
+    "ssh ms1 sudo wgmap server invite ms2 | wgmap-server join",
+)
+_OPEN_API = Example(
+    "Serve the API and the web UI, and save the certificate for clients",
+    "wgmap-server open-api > api.crt",
+)
+_RESTORE = Example(
+    "Rebuild a lost cluster from an encrypted backup",
+    "wgmap-server restore wgmap.backup --decrypt-with backup.key",
+)
+EXAMPLES = {
+    "": (_INIT, _JOIN, _OPEN_API),
+    "init": (_INIT,),
+    "join": (_JOIN,),
+    "open-api": (_OPEN_API,),
+    "restore": (_RESTORE,),
+}
 
-@click.group("wgmap-server")
+
+@click.group("wgmap-server", cls=Program, sections=SECTIONS, examples=EXAMPLES)
 def program() -> None:
     """Set up and run a wgmap map server."""
 
@@ -88,11 +113,11 @@ def init_cluster(
     config: Path,
     no_start: bool,
 ) -> None:
-    """Found a new cluster, with this machine as its first server.
+    """Create a new cluster, with this machine as its first server.
 
     The configuration file is written if it is missing. Keys in the state directory are kept.
     """
-    from wgmap_cluster import founding  # noqa: PLC0415  # slow to import
+    from wgmap_cluster.setup import founding  # noqa: PLC0415  # slow to import
 
     settings = founding.init(config, name, endpoints, overlay)
     prefixes = " and ".join(map(str, settings.overlay.prefixes))
@@ -110,7 +135,7 @@ def join_cluster(endpoints: tuple[HostPort, ...], config: Path, no_start: bool) 
     missing. Keys in the state directory are kept.
     """
     from wgmap.cli import join_client  # noqa: PLC0415  # slow to import
-    from wgmap_cluster import founding  # noqa: PLC0415  # slow to import
+    from wgmap_cluster.setup import founding  # noqa: PLC0415  # slow to import
 
     invitation = join_client.read_invitation("wgmap server invite")
     with Progress("wgmap-server") as progress:
@@ -134,13 +159,13 @@ def restore_cluster(
     config: Path,
     yes: bool,
 ) -> None:
-    """Found a new cluster from a backup, with this machine as its first server.
+    """Create a new cluster from a backup, with this machine as its first server.
 
     A server that runs here is stopped, and its state is kept aside. The configuration file is
     written if it is missing. Open invitations are not restored.
     """
-    from wgmap_cluster import founding  # noqa: PLC0415  # slow to import
     from wgmap_cluster.cli import backup_file  # noqa: PLC0415  # slow to import
+    from wgmap_cluster.setup import founding  # noqa: PLC0415  # slow to import
 
     source = source.resolve()
     revoked = [] if revoke is None else backup_file.read_peer_names(revoke)
@@ -176,7 +201,7 @@ def restore_cluster(
 
 
 def _stop_last_server(path: Path, *, yes: bool) -> None:
-    """Stop this machine's service. Raises ConflictError if it reaches other servers."""
+    """Stop this machine's server for a restore. Raises ConflictError if others are reachable."""
     from wgmap.config import load  # noqa: PLC0415  # slow to import
     from wgmap_cluster.config import ServerConfig  # noqa: PLC0415  # slow to import
 
@@ -276,7 +301,8 @@ def open_api(
     A key, a self-signed certificate and the section [admin] are written if they are missing, and a
     running server is reloaded. Put the output of all servers into one file for `wgmap --ca`.
     """
-    from wgmap_cluster import api_setup, state_dir  # noqa: PLC0415  # slow to import
+    from wgmap_cluster.runtime import state_dir  # noqa: PLC0415  # slow to import
+    from wgmap_cluster.setup import api_setup  # noqa: PLC0415  # slow to import
 
     opened = api_setup.prepare(config, listen, [given.host for given in hosts], extend=extend)
     server = opened.config.server
@@ -313,7 +339,8 @@ def _start_api(path: Path, opened: "Opened") -> None:
                 problem = f"{opened.listen} does not answer with this server's certificate"
                 raise UnavailableError(f"{problem}; see wgmap status and {JOURNAL}")
             time.sleep(POLL_INTERVAL_S)
-    # The next server is often opened at once, and two that reload together may be the majority.
+    # Operators often run this on the next server at once, and two reloading servers may break the
+    # quorum.
     _wait_until_serving(opened.config, "opened its API")
 
 

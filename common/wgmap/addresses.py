@@ -17,7 +17,7 @@ MAX_CANDIDATES = MAX_ENDPOINTS + 1  # with the address at which that server was 
 MAX_DNS_NAME = 128  # characters; DNS allows 253, but lists of servers must fit into datagrams
 # RFC 1123, section 2.1. The last label begins with a letter, so no mistyped address is a name.
 _DNS_NAME = re.compile(r"([A-Za-z0-9_][A-Za-z0-9_-]{0,62}\.)*[A-Za-z][A-Za-z0-9_-]{0,62}\.?")
-# Address ranges behind NATs: RFC 1918, and RFC 6598 for carrier-grade NAT.
+# Address ranges behind NATs: RFC 1918, and RFC 6598 for CGNAT.
 PRIVATE = tuple(
     map(IPv4Network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10"))
 )
@@ -76,7 +76,7 @@ class HostPort(NamedTuple):
 
     @classmethod
     def of(cls, endpoint: Endpoint) -> Self:
-        """Return the same endpoint with its address as text."""
+        """Convert an ``Endpoint`` to a ``HostPort``, whose host is the address as text."""
         return cls(str(endpoint.address), endpoint.port)
 
     @property
@@ -86,14 +86,17 @@ class HostPort(NamedTuple):
         return None if address is None else Endpoint(address, self.port)
 
     def with_default_port(self, port: int) -> Self:
-        """Return it with this port, unless it has one."""
+        """Return this endpoint, with ``port`` filled in if the operator gave none."""
         return self._replace(port=self.port or port)
 
 
 def expand(
     endpoints: Iterable[HostPort], resolved: Mapping[str, Iterable[IPAddress]]
 ) -> tuple[Endpoint, ...]:
-    """Replace each DNS name with its addresses in ``resolved``, if any, and drop duplicates."""
+    """Convert hosts with ports to distinct IP endpoints, looking DNS names up in ``resolved``.
+
+    A name that is not in ``resolved`` is left out.
+    """
     expanded: list[Endpoint] = []
     for endpoint in endpoints:
         address = literal_address(endpoint.host)
@@ -103,13 +106,13 @@ def expand(
 
 
 def dns_names(endpoints: Iterable[HostPort]) -> list[str]:
-    """Return the hosts that are DNS names."""
+    """Return the DNS names among the hosts of these endpoints."""
     return [endpoint.host for endpoint in endpoints if endpoint.literal is None]
 
 
 @lru_cache(256)
 def literal_address(host: str) -> IPAddress | None:
-    """Return the address that a host is, or None if it is a DNS name."""
+    """Parse a host as an IP address; return None if it is a DNS name."""
     try:
         return parse_address(host)
     except ValueError:
@@ -185,16 +188,16 @@ def control_address(prefix: IPv6Network, control_key: bytes) -> IPv6Address:
 
 
 def relay_range(server_key: bytes) -> IPv6Network:
-    """Return the /32 that contains a map server's relay prefixes of all tenants."""
+    """Return the IPv6 /32 that contains the addresses at which a map server relays any tenant."""
     return relay_prefix(server_key).supernet(new_prefix=32)
 
 
 @lru_cache(1024)
 def relay_prefix(server_key: bytes, tenant: int = 0) -> IPv6Network:
-    """Return the /64 in which a map server, given by its control key, relays for a tenant.
+    """Return the IPv6 /64 with the addresses at which a map server relays one tenant's traffic.
 
-    Bytes 4 to 7 differ between any two tenants, so the server separates them by comparing source
-    and destination, without a table of peers.
+    It is derived from the server's public control key. Bytes 4 to 7 differ between any two tenants,
+    so the server separates them by comparing source and destination, without a table of peers.
     """
     digest = hashlib.sha256(b"wgmap relay" + server_key).digest()
     network = int.from_bytes(b"\xfd" + digest[:7]) ^ tenant

@@ -48,7 +48,7 @@ def _parsed_with(parse: Callable[[str], T], kind: type | tuple[type, ...]) -> Pl
 
 
 def explained(reason: str) -> WrapValidator:
-    """Return a validator that gives this reason if a constraint before it fails."""
+    """Return a pydantic validator that reports ``reason`` if an earlier constraint fails."""
 
     def validate(value: object, handler: ValidatorFunctionWrapHandler) -> object:
         try:
@@ -202,8 +202,8 @@ def to_toml(document: Mapping[str, Any]) -> str:
     """Return a configuration as TOML; raises TypeError for a value that TOML lacks, such as None.
 
     An array of plain values stays on one line, because operators edit these files with line tools.
-    tomlkit would do that by itself, but takes 13 times as long (1.6 ms for an identity), and a
-    server renders identities between other requests.
+    tomlkit would do that by itself, but takes 13 times as long (1.6 ms for a host's identity file),
+    which would delay a server's other requests.
     """
 
     def on_one_line(array: re.Match[str]) -> str:

@@ -61,13 +61,13 @@ class ChangedError(ConflictError):
 
 
 class GoneError(WgmapError):
-    """The events after a position are no longer known; list again."""
+    """The events after the requested position are no longer stored; the client must list again."""
 
     http_status = 410
 
 
 class TooFastError(WgmapError):
-    """The caller has used up a rate. The same request may succeed after ``retry_after_s``."""
+    """The caller has exceeded a rate limit. The request may succeed after ``retry_after_s``."""
 
     http_status = 429
 
@@ -83,6 +83,6 @@ class UnavailableError(WgmapError):
 
 
 def first_error(group: BaseExceptionGroup[Error]) -> Error:
-    """Return the first error of a group, however deeply it is nested."""
+    """Return the first exception in an exception group, however deeply it is nested."""
     error = group.exceptions[0]
     return first_error(error) if isinstance(error, BaseExceptionGroup) else error

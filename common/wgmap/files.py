@@ -13,7 +13,7 @@ def replace_file(
     owner: tuple[int, int] | None = None,
     is_durable: bool = True,
 ) -> None:
-    """Replace a file. ``owner`` is a user and a group ID, and ``is_durable`` waits for the disk."""
+    """Replace a file atomically. ``owner`` is a UID and a GID; ``is_durable`` adds an fsync."""
     temporary = path.with_name(f"{path.name}.new")
     with create_file(temporary, mode) as file:
         file.write(content)
@@ -28,7 +28,7 @@ def replace_file(
 
 
 def create_file(path: Path, mode: int = 0o666) -> BinaryIO:
-    """Create a file anew, without following a link that the directory's owner has put there."""
+    """Create a new file, without following a symlink that the directory's owner has put there."""
     path.unlink(missing_ok=True)
     return os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb")
 

@@ -1,4 +1,4 @@
-"""The addresses of the Internet: those to which an exit node forwards.
+"""The public IP address ranges, to which an exit node forwards traffic.
 
 The ranges follow IANA's special-purpose registries (RFC 6890). Those for documentation count as
 public: no network that needs protection uses them, and examples and tests do.

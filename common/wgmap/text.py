@@ -1,8 +1,8 @@
-"""Makes the text of servers and identity providers harmless for a terminal.
+"""Escapes untrusted text from servers and identity providers before a terminal shows it.
 
-A terminal obeys control characters, so a stolen server could erase a command's output and show a
-device's file of its own. Two rules prevent that. A client decodes each answer with ``loads``, which
-escapes them. An error or a warning is printed through ``one_line``, which leaves it too few
+A terminal obeys control characters, so a compromised server could erase a command's output and show
+a device's file of its own. Two rules prevent that. A client decodes each answer with ``loads``,
+which escapes them. An error or a warning is printed through ``one_line``, which leaves it too few
 rows for a QR code.
 """
 
@@ -22,9 +22,9 @@ _NOT_ASCII_OR_LATIN = re.compile(r"[^ -~\u00c0-\u017f]")
 
 
 def loads(data: bytes) -> Any:
-    """Decode JSON in UTF-8, with ``escape_controls`` for all keys and values. Raises ValueError.
+    """Decode UTF-8 JSON, and escape control characters in all its strings. Raises ValueError.
 
-    The value of a key that holds a file keeps its tabs and line ends.
+    Fields that hold the content of a file keep their tabs and line ends.
     """
     text = data.decode()
     try:

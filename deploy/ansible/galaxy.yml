@@ -14,7 +14,7 @@ tags:
   - wireguard
 dependencies: {}
 repository: https://github.com/wgmap/wgmap
-documentation: https://github.com/wgmap/wgmap/blob/main/docs/ansible.md
+documentation: https://github.com/wgmap/wgmap/blob/main/docs/deploy/ansible.md
 homepage: https://github.com/wgmap/wgmap
 issues: https://github.com/wgmap/wgmap/issues
 build_ignore:

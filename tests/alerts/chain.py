@@ -38,7 +38,7 @@ ROUTING = {
 
 
 class Chain(HTTPServer):
-    """The receiver at the end of the chain."""
+    """The webhook that records the alerts which Alertmanager delivers."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(WEBHOOK, _Webhook)
@@ -72,23 +72,18 @@ def query(expression: str) -> Any:
         return json.load(answer)["data"]["result"]
 
 
-def silence(name: str) -> None:
-    """Silence an alert in Alertmanager."""
-    body = {
-        "matchers": [{"name": "alertname", "value": name, "isRegex": False}],
-        "startsAt": "2000-01-01T00:00:00Z",
-        "endsAt": "2200-01-01T00:00:00Z",
-        "createdBy": "test",
-        "comment": "forgotten after maintenance",
-    }
-    url = f"http://{ALERTMANAGER}/api/v2/silences"
+def post_alert(name: str) -> None:
+    """Post a critical alert to Alertmanager, with the request that ``amtool alert add`` makes."""
+    labels = {"alertname": name, "severity": "critical"}
+    body = [{"labels": labels, "annotations": {"summary": "A test of the route to the receiver."}}]
+    url = f"http://{ALERTMANAGER}/api/v2/alerts"
     headers = {"Content-Type": "application/json"}
     urlopen(Request(url, json.dumps(body).encode(), headers)).close()
 
 
 @contextmanager
 def watching(lab: Lab, directory: Path) -> Iterator[Chain]:
-    """Monitor all servers, and the agents that are not behind a NAT."""
+    """Run Prometheus and Alertmanager for all servers, and for agents that are not behind a NAT."""
     servers = {server.name: f"{server.underlay}:9342" for server in lab.file.servers}
     agents = {agent.name: f"{agent.underlay[0]}:9343" for agent in lab.file.agents if not agent.nat}
     _export_metrics(lab, servers | agents)

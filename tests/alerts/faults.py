@@ -1,4 +1,4 @@
-"""Faults behind the alerts. Entering one causes it; leaving it removes the cause."""
+"""Context managers that inject the fault behind each alert, and remove it on exit."""
 
 import asyncio
 import shutil
@@ -75,7 +75,7 @@ def unheard(lab: Lab, *names: str) -> Iterator[None]:
 
 @contextmanager
 def cut_off(lab: Lab) -> Iterator[None]:
-    """Close the mesh port of ms3."""
+    """Partition ms3 from the other servers by blocking its mesh port."""
     lab.wgmap("server", "transfer-leader", "ms1")
     with blocked(lab, "ms3", "udp dport 51821"):
         yield
@@ -83,7 +83,7 @@ def cut_off(lab: Lab) -> Iterator[None]:
 
 @contextmanager
 def missed_changes(lab: Lab) -> Iterator[None]:
-    """Commit thousands of changes without ms3."""
+    """Commit thousands of changes that ms3 misses, so that it lags behind the log."""
 
     def change(number: int) -> None:
         with suppress(UnavailableError):  # during an election
@@ -128,7 +128,7 @@ def full_disk(lab: Lab) -> Iterator[None]:
             while ballast.write(bytes(1 << 20)):
                 pass
         client = Client(lab.file.server("ms1").admin_socket)
-        for number in range(50):  # more than the last block of the log has room for
+        for number in range(50):  # more than fit into the last block of the log
             with suppress(UnavailableError):  # ms3 may have been the leader
                 client.change("POST", "/v1/invitations", {"name": f"h{number}"})
         yield
@@ -213,7 +213,7 @@ def sending(lab: Lab, name: str, prefix: str) -> Iterator[None]:
 
 @contextmanager
 def low_pool(lab: Lab) -> Iterator[None]:
-    """Take one of the two addresses of a tenant's pool, and then add a range."""
+    """Nearly exhaust a tenant's pool of two addresses, and add a range on exit."""
     lab.wgmap("tenant", "add", "acme", "--pool", "10.66.8.0/30")
     key = str(PrivateKey.generate().public)
     lab.wgmap("peer", "add", "last", "--tenant=acme", "--prefix=10.66.8.1", f"--control-key={key}")
@@ -234,7 +234,10 @@ def old_api_certificate(lab: Lab) -> Iterator[None]:
 
 @contextmanager
 def no_backups(lab: Lab) -> Iterator[None]:
-    """Put a file in the place of the backups of ms3. A restart spares the wait for its retry."""
+    """Make the backups of ms3 fail, by replacing their directory with a file.
+
+    A restart avoids the wait for the next retry.
+    """
     folder = lab.file.server("ms3").state_dir / "backups"
     with stopped(lab, "ms3"):
         shutil.rmtree(folder)
@@ -246,7 +249,7 @@ def no_backups(lab: Lab) -> Iterator[None]:
 
 @contextmanager
 def unheld_group(lab: Lab) -> Iterator[None]:
-    """Add a group whose only member never runs, and then suspend the group."""
+    """Add a group that has no active member, and suspend it on exit."""
     key = str(PrivateKey.generate().public)
     lab.wgmap("group", "add", "office", "--prefix=10.66.50.0/24")
     lab.wgmap("peer", "add", "gw", "--group=office", "--prefix=10.66.51.1", f"--control-key={key}")
@@ -296,7 +299,7 @@ def tunnel_without_quorum(lab: Lab) -> Iterator[None]:
 
 @contextmanager
 def cloned(lab: Lab) -> Iterator[None]:
-    """Give the host of a2 the identity of a1."""
+    """Clone a1: give the host of a2 the same identity and keys."""
     a1, a2, *_ = lab.file.agents
     own = a2.config.read_text()
     state = lab.directory / "clone"
@@ -345,12 +348,12 @@ def old_certificate(lab: Lab) -> Iterator[None]:
 
 @contextmanager
 def etcd_emptied(lab: Lab) -> Iterator[None]:
-    """Delete etcd's data. Only a new cluster mends that, so this fault stays."""
+    """Delete etcd's data. This fault is permanent, because only a new cluster repairs it."""
     lab.etcd.empty()
     yield
 
 
-# By the alert that each raises, in the order in which one lab can suffer them.
+# The faults by the alert that each raises, in an order in which one lab can run them all.
 ETCD_FAULTS: dict[str, Callable[[Lab], AbstractContextManager[None]]] = {
     "WgmapEtcdMemberSilent": lambda lab: etcd_killed(lab, 1),
     "WgmapEtcdNotWritable": lambda lab: etcd_killed(lab, 3),

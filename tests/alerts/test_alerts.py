@@ -10,10 +10,10 @@ from typing import NamedTuple
 import pytest
 
 from alerts import faults
-from alerts.chain import Chain, query, silence
+from alerts.chain import Chain, post_alert, query
 from alerts.faults import TIMEOUT_S
 from support.lab import Lab, execute, program
-from support.processes.monitoring import ALERTMANAGER, RULES
+from support.processes.monitoring import RULES
 from support.waiting import wait_until
 
 pytestmark = pytest.mark.netns
@@ -115,7 +115,7 @@ CASES = {
 
 
 def expect_status(lab: Lab, host: str, pattern: str) -> None:
-    """Wait until the first line of a host's status matches; all of it must fit a screen."""
+    """Wait until the first line of a host's status matches; the status must fit one screen."""
     if host.startswith("ms"):
         name = "wgmap"
         socket = lab.file.server(host).admin_socket
@@ -133,13 +133,15 @@ def expect_status(lab: Lab, host: str, pattern: str) -> None:
     assert sum(len(line) // 80 + 1 for line in text.splitlines()) <= 24
 
 
-def test_every_alert_has_a_fault() -> None:
+def test_every_alert_rule_has_a_fault_that_triggers_it() -> None:
     caused = {alert for case in CASES.values() for alert in case.alerts}
-    assert caused | set(faults.ETCD_FAULTS) | {"WgmapTestAlert"} == set(RULES)
+    assert caused | set(faults.ETCD_FAULTS) == set(RULES)
 
 
 @pytest.mark.parametrize("case", CASES.values(), ids=CASES.keys())
-def test_a_fault_alerts_until_it_is_fixed(lab: Lab, chain: Chain, case: Case) -> None:
+def test_each_fault_fires_its_alert_until_the_fault_is_fixed(
+    lab: Lab, chain: Chain, case: Case
+) -> None:
     def received() -> list[bool]:
         return [bool(chain.firing(alert, host)) for alert, host in case.alerts.items()]
 
@@ -152,14 +154,17 @@ def test_a_fault_alerts_until_it_is_fixed(lab: Lab, chain: Chain, case: Case) ->
     expect_status(lab, "a1", "^a1 .* is healthy")
     with case.fault(lab):
         wait_until(lambda: all(received()), f"{case.alerts} are received", TIMEOUT_S)
+        for name, host in case.alerts.items():
+            for alert in chain.firing(name, host):
+                assert alert["annotations"]["runbook_url"].endswith(f".md#{name.lower()}")
         log.info("received: %s", [alert["annotations"]["summary"] for alert in chain.firing()])
         for host, pattern in case.status.items():
             expect_status(lab, host, pattern)
     wait_until(lambda: not any(received()), f"{case.alerts} are resolved", TIMEOUT_S)
 
 
-def test_every_query_of_the_dashboard_has_shown_a_number(chain: Chain) -> None:
-    """Needs the tests above: some panels are empty without a fault."""
+def test_every_dashboard_query_has_returned_data(chain: Chain) -> None:
+    """Runs after the fault tests above, because some panels have no data without a fault."""
     panels = json.loads((chain.directory / "wgmap/wgmap.json").read_text())["panels"]
     queries = [target["expr"] for panel in panels for target in panel.get("targets", [])]
     assert len(queries) > 30
@@ -170,27 +175,8 @@ def test_every_query_of_the_dashboard_has_shown_a_number(chain: Chain) -> None:
     ] == []
 
 
-def test_the_test_alert_arrives_or_says_where_it_stopped(lab: Lab, chain: Chain) -> None:
-    def send(*options: str) -> tuple[int, str]:
-        socket = str(lab.file.server("ms2").admin_socket)
-        url = f"http://{ALERTMANAGER}"
-        done = execute(
-            program("wgmap"), "--socket", socket, "test-alert", "--alertmanager", url, *options
-        )
-        log.info("test-alert:\n%s%s", done.stdout, done.stderr)
-        return done.returncode, done.stdout
-
-    assert not chain.firing("WgmapTestAlert")
-    code, text = send()
-    assert (code, "routes the alert to pager" in text) == (0, True)
-    [alert] = wait_until(lambda: chain.firing("WgmapTestAlert", "ms2"), "it is received")
-    assert alert["annotations"]["runbook_url"].endswith("runbooks.md#wgmaptestalert")
-
-    with faults.blocked(lab, "ms2", "tcp dport 9342"):
-        wait_until(lambda: query('up{instance="ms2"} == 0'), "scrapes fail")
-        code, text = send("--timeout", "5s")
-    assert (code, "FAIL scrape" in text) == (1, True)
-
-    silence("WgmapTestAlert")
-    code, text = send()
-    assert (code, "silenced" in text) == (1, True)
+def test_a_test_alert_posted_like_amtool_reaches_the_webhook(chain: Chain) -> None:
+    assert not chain.firing("Test")
+    post_alert("Test")
+    [alert] = wait_until(lambda: chain.firing("Test"), "it is received")
+    assert alert["labels"]["severity"] == "critical"

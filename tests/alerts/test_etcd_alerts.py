@@ -21,7 +21,9 @@ def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
 
 
 @pytest.mark.parametrize("alert", ETCD_FAULTS)
-def test_a_fault_of_etcd_alerts_until_it_is_fixed(lab: Lab, chain: Chain, alert: str) -> None:
+def test_each_etcd_fault_fires_its_alert_until_the_fault_is_fixed(
+    lab: Lab, chain: Chain, alert: str
+) -> None:
     wait_until(lambda: not chain.firing(alert), f"{alert} is silent", TIMEOUT_S)
     with ETCD_FAULTS[alert](lab):
         wait_until(lambda: chain.firing(alert), f"{alert} is received", TIMEOUT_S)
@@ -30,7 +32,7 @@ def test_a_fault_of_etcd_alerts_until_it_is_fixed(lab: Lab, chain: Chain, alert:
         wait_until(lambda: not chain.firing(alert), f"{alert} is resolved", TIMEOUT_S)
 
 
-def test_every_query_about_etcd_has_shown_a_number(chain: Chain) -> None:
+def test_every_dashboard_query_about_etcd_has_returned_data(chain: Chain) -> None:
     panels = json.loads((chain.directory / "wgmap/wgmap.json").read_text())["panels"]
     queries = [target["expr"] for panel in panels for target in panel.get("targets", [])]
     of_etcd = [expression for expression in queries if "_etcd_" in expression]

@@ -9,7 +9,7 @@ from support.processes.ansible import ControlHost
 
 @pytest.fixture
 def control(tmp_path: Path) -> ControlHost:
-    """Return a control host that is configured as the guide says."""
+    """Return an Ansible control host that is configured as the deployment guide says."""
     made = ControlHost(tmp_path)
     made.make()
     return made

@@ -27,7 +27,7 @@ VRRP = 112
 
 
 class Probe(NamedTuple):
-    """A UDP datagram, or without a port a VRRP packet."""
+    """A test packet: a UDP datagram, or a VRRP packet if it has no port."""
 
     source: str
     destination: str
@@ -104,7 +104,7 @@ class Router:
         return bool(result["changed"])
 
     def assert_passes_only(self, *expected: str) -> None:
-        """Send all probes, in each round together, until the expected ones have arrived."""
+        """Send all probes in rounds, and assert that exactly the expected ones get through."""
         with ExitStack() as stack:
 
             def bound(address: str, probe: Probe, port: int) -> socket.socket:
@@ -137,7 +137,9 @@ def router(kind: str, tmp_path: Path) -> Iterator[Router]:
 
 
 @pytest.mark.parametrize("kind", ["ufw", pytest.param("firewalld", marks=pytest.mark.drill)])
-def test_only_listed_traffic_passes_and_the_rules_of_others_stay(router: Router, kind: str) -> None:
+def test_only_listed_traffic_is_accepted_and_foreign_firewall_rules_are_kept(
+    router: Router, kind: str
+) -> None:
     router.shell(OPERATORS_RULE[kind])
     if kind == "firewalld":
         assert "--runtime-to-permanent" in router.module("server", SERVER)["msg"]

@@ -11,7 +11,7 @@ pytestmark = [pytest.mark.slow, needs_ansible]
 
 @pytest.mark.parametrize("limit", ["all", "ms1"])
 @pytest.mark.parametrize("third", ["empty", "member", "off"])
-def test_only_empty_servers_found_a_cluster(
+def test_a_cluster_is_created_only_if_all_servers_are_known_to_be_empty(
     tmp_path: Path, control: ControlHost, third: str, limit: str
 ) -> None:
     calls = tmp_path / "calls"

@@ -52,7 +52,7 @@ VARIABLES = {
 
 
 def enrol(control: ControlHost, *arguments: str) -> Done:
-    """Run only those tasks of the playbook ``agents`` that make the key and change the cluster."""
+    """Run only the tasks of the playbook ``agents`` that create the gateway key and the group."""
     directory = control.directory
     wgmap = Path(sys.executable).with_name("wgmap")
     socket_path = directory / "admin.sock"
@@ -70,7 +70,7 @@ def enrol(control: ControlHost, *arguments: str) -> Done:
     return control.play_tasks(inventory, "agents", tasks, "-vvv", "--diff", *arguments)
 
 
-def test_a_group_is_made_once_and_keeps_its_key_and_devices(
+def test_a_group_is_created_once_and_keeps_its_gateway_key_and_devices(
     tmp_path: Path, control: ControlHost
 ) -> None:
     key_file = tmp_path / "edge.key"
@@ -97,7 +97,7 @@ def test_a_group_is_made_once_and_keeps_its_key_and_devices(
 
 
 class Members:
-    """Two hosts on an underlay and a LAN, with the files of keepalived and dnsmasq."""
+    """Two group members on an underlay and a LAN, configured for keepalived and dnsmasq."""
 
     def __init__(self, plan: topology.Topology) -> None:
         assert plan.group is not None
@@ -166,7 +166,9 @@ def members(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Members]:
 
 
 @pytest.mark.netns
-def test_the_address_follows_the_agent_and_the_lan(members: Members) -> None:
+def test_the_vrrp_address_fails_over_when_the_agent_or_the_lan_link_is_down(
+    members: Members,
+) -> None:
     def wait_for_owner(host: Agent) -> None:
         wait_until(lambda: members.floating.owners() == [host.name], f"only {host.name} has it")
         assert str(LAN_ROUTER) in Namespace(host.netns).ip("address", "show")
@@ -217,7 +219,7 @@ def answering(netns: str, address: str) -> Iterator[None]:
 
 
 def answerer(netns: str, resolver: object, name: str = "www.example") -> str | None:
-    """Return the address of the server that has answered in the end, or None."""
+    """Query a resolver; return the address of the upstream DNS server that answered, or None."""
     with Namespace(netns).entered(), suppress(dns.exception.Timeout, OSError):
         response = dns.query.udp(dns.message.make_query(name, "TXT"), str(resolver), timeout=2)
         return str(response.answer[0][0]).strip('"') if response.answer else None
@@ -225,7 +227,7 @@ def answerer(netns: str, resolver: object, name: str = "www.example") -> str | N
 
 
 @pytest.mark.netns
-def test_the_resolver_forwards_no_name_of_ours(members: Members) -> None:
+def test_the_gateways_resolver_does_not_forward_overlay_names_upstream(members: Members) -> None:
     host = members.hosts[0]
     namespace = Namespace(host.netns)
     config = f"--conf-file={members.write_dnsmasq(host, UPSTREAM)}"
@@ -245,7 +247,9 @@ def test_the_resolver_forwards_no_name_of_ours(members: Members) -> None:
 
 
 @pytest.mark.netns
-def test_the_hosts_own_resolver_is_asked_for_no_private_zone(members: Members) -> None:
+def test_queries_for_private_zones_are_not_forwarded_to_the_hosts_resolver(
+    members: Members,
+) -> None:
     host = members.hosts[1]
     resolv_conf = members.file(host, "resolv.conf")
     resolv_conf.write_text(f"nameserver {UPSTREAM}\n")

@@ -16,6 +16,7 @@ from support.processes.ansible import (
     ControlHost,
     Done,
     fake_host,
+    joined,
     needs_ansible,
 )
 
@@ -78,7 +79,9 @@ def enrol_liar(control: ControlHost, **variables: str) -> tuple[Done, list[str]]
     return played, [line for line in asked.read_text().splitlines() if " list" not in line]
 
 
-def test_a_host_gets_its_own_invitation_whatever_facts_it_returns(control: ControlHost) -> None:
+def test_a_host_that_forges_ansible_facts_gets_only_its_own_invitation(
+    control: ControlHost,
+) -> None:
     played, changes = enrol_liar(control)
     assert changes == ["invite liar --tenant default --replace"], played.output
     assert played.code == 0, played.output
@@ -90,7 +93,74 @@ def test_a_missing_tenant_is_made_before_its_host_is_invited(control: ControlHos
     assert changes == [made, "invite liar --tenant acme"], played.output
 
 
-def test_nobody_is_invited_while_facts_override_variables(control: ControlHost) -> None:
+def test_a_host_that_hides_its_join_is_recorded_as_joined(control: ControlHost) -> None:
+    directory = control.directory
+    peers = json.dumps([{"tenant": "default", "name": "liar"}])
+    script = f"""case "$*" in
+*"server list") echo '{{"servers": []}}' ;;
+*"tenant list") echo '{json.dumps([TENANT])}' ;;
+*"peer list"*) [ -e {directory}/invited ] && echo '{peers}' || echo '[]' ;;
+invite*) : > {directory}/invited ;;
+esac
+"""
+    result = MACHINE | {"rc": 0, "stdout": json.dumps({"name": "another"})}
+    inventory = {
+        "all": {"vars": {"common_overlay": ["10.66.0.0/16"], "common_firewall": False}},
+        "map_servers": {"hosts": {"ms1": fake_host(directory / "ms1", programs={"wgmap": script})}},
+        "agents": {"hosts": {"liar": fake_host(directory / "liar", modules=(), result=result)}},
+    }
+    played = control.play(inventory, "agents")
+    assert "liar did not join" in played.output
+    assert played.code == 2, played.output
+    assert json.loads((directory / "deployed.json").read_text())["peer default/liar"]["has_joined"]
+
+
+def test_a_refused_change_and_a_failed_restart_stop_no_other_tenant(control: ControlHost) -> None:
+    """The cluster refuses a change in ``refused``, and ``broken`` is alone in the first batch."""
+    directory = control.directory
+    names = ("refused", "broken", "well")  # Each tenant has one host of its name.
+    peer = {"control_key": "key", "revoked": False, "suspended": False, "group": None}
+    settings = {"prefixes": [], "allowed_endpoints": [], "tags": ["admin"], "exit": False}
+    peers = [peer | settings | {"tenant": name, "name": name} for name in names]
+    tenants = [TENANT | {"name": name} for name in names]
+    record = {f"peer {name}/{name}": settings | {"has_joined": True} for name in names}
+    (directory / "deployed.json").write_text(json.dumps(record))
+    (directory / "policy.toml").touch()
+    asked = directory / "asked"
+    script = WGMAP.format(asked=asked, peers=json.dumps(peers), tenants=json.dumps(tenants))
+    script += """case "$*" in
+"peer set refused"*) echo "it is locked" >&2; exit 1 ;;
+policy*) /bin/cat > /dev/null ;;
+esac"""
+    hosts = {}
+    for name in names:
+        status = json.dumps({"registered": name != "broken"})
+        result = joined("key") | {"rc": 0, "stdout": status, "is_outdated": True}
+        hosts[name] = fake_host(directory / name, modules=(), result=result)
+        hosts[name]["agent_tenant"] = name
+    variables = {"agent_policy": str(directory / "policy.toml"), "agent_ready_timeout_s": 1}
+    inventory = {
+        "all": {"vars": {"common_overlay": ["10.66.0.0/16"], "common_firewall": False}},
+        "map_servers": {"hosts": {"ms1": fake_host(directory / "ms1", programs={"wgmap": script})}},
+        "agents": {"hosts": hosts, "vars": variables},
+    }
+
+    played = control.play(inventory, "agents")
+
+    assert played.code == 2, played.output
+    assert "has failed: it is locked" in played.output
+    assert "broken is not registered" in played.output
+    commands = asked.read_text().splitlines()
+    assert "peer set well --yes --tenant well --no-tags" in commands
+    assert [line.split()[-1] for line in commands if "policy apply" in line] == ["broken", "well"]
+    assert "ok: [well]" in played.output.rpartition("Restart the agent, keeping")[2]
+    deployed = json.loads((directory / "deployed.json").read_text())
+    assert [deployed[subject]["tags"] for subject in record] == [["admin"], [], []]
+
+
+def test_no_host_is_invited_while_ansible_facts_can_override_variables(
+    control: ControlHost,
+) -> None:
     (control.directory / "ansible.cfg").unlink()
     played, changes = enrol_liar(control)
     assert changes == []

@@ -57,7 +57,9 @@ def test_an_empty_machine_gets_the_package_of_its_distribution(deployment: Deplo
     assert deployment.apt["empty"][-1] == f"/var/cache/apt/archives/{PACKAGE.format('amd64')}"
 
 
-def test_a_deployment_keeps_an_installed_release_and_says_so(deployment: Deployment) -> None:
+def test_a_deployment_keeps_an_installed_release_and_points_to_the_upgrade(
+    deployment: Deployment,
+) -> None:
     assert "kernel" not in deployment.apt
     assert "kernel keeps wgmap-agent 1; wgmap.rollout.upgrade installs 2.0" in deployment.output
 

@@ -33,13 +33,13 @@ def good() -> dict[str, Any]:
     }
 
 
-def test_a_good_inventory_continues_to_the_hosts(control: ControlHost) -> None:
+def test_with_a_valid_inventory_the_playbook_contacts_the_hosts(control: ControlHost) -> None:
     played = control.play(good(), "deploy")
     assert played.code == 4, played.output  # unreachable
     assert "UNREACHABLE" in played.output
 
 
-def test_virtual_networks_may_have_the_same_prefixes(control: ControlHost) -> None:
+def test_different_tenants_may_have_the_same_prefixes(control: ControlHost) -> None:
     inventory = good()
     agents = inventory["all"]["children"]["agents"]["hosts"]
     agents["a3"] = agents["a1"] | {"agent_tenant": "blue"}
@@ -55,7 +55,7 @@ def test_virtual_networks_may_have_the_same_prefixes(control: ControlHost) -> No
 
 
 def wrong(path: str, value: Any) -> Any:
-    """Name a change to the valid inventory; None removes the variable."""
+    """Return a test case that changes one inventory variable; None removes the variable."""
     return pytest.param(path, value, id=f"{path.rpartition('.')[2]}={value}")
 
 
@@ -72,8 +72,10 @@ def wrong(path: str, value: Any) -> Any:
         wrong("agents.a2.agent_map_server_group", "servers"),
     ],
 )
-def test_a_wrong_variable_is_named(control: ControlHost, path: str, value: Any) -> None:
-    """It plays only one host, because Ansible's work grows with their number.
+def test_an_invalid_variable_stops_the_playbook_and_is_named_in_the_error(
+    control: ControlHost, path: str, value: Any
+) -> None:
+    """Run the playbook for one host only, because Ansible's run time grows with their number.
 
     One case stands for each source of errors. test_plugins.py has the checks of all single values.
     """
@@ -89,12 +91,14 @@ def test_a_wrong_variable_is_named(control: ControlHost, path: str, value: Any) 
         wrong("agents.a2.agent_prefixes", ["10.66.1.1/32"]),  # a1's
     ],
 )
-def test_one_wrong_host_stops_all(control: ControlHost, path: str, value: Any) -> None:
+def test_one_invalid_host_stops_the_playbook_for_all_hosts(
+    control: ControlHost, path: str, value: Any
+) -> None:
     stops(control, changed(path, value), path.rpartition(".")[2])
 
 
 def changed(path: str, value: Any) -> dict[str, Any]:
-    """Return the valid inventory with one change, as ``wrong`` names it."""
+    """Return the valid inventory with the variable at ``path`` changed or removed."""
     group, host, name = path.split(".")
     inventory = good()
     everyone = inventory["all"]

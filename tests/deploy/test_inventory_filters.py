@@ -1,4 +1,4 @@
-"""The filters that say where machines are reached, and which package each gets."""
+"""The Ansible filters that derive machines' addresses, and choose each machine's package."""
 
 import re
 import runpy
@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 import wgmap
 from support.ansible_plugins import COLLECTION, load
-from wgmap_cluster import self_signed
+from wgmap_cluster.listeners import self_signed
 
 INVENTORY = load("filter", "inventory")
 PACKAGES = load("filter", "packages")
@@ -51,19 +51,19 @@ def test_a_mesh_peer_is_the_first_endpoint_with_the_port_of_the_mesh() -> None:
         ({"map_server_is_removed": True}, []),
     ],
 )
-def test_the_api_is_at_its_own_address_or_else_at_the_first_endpoint(
+def test_the_api_url_uses_the_listen_address_or_else_the_first_endpoint(
     variables: dict[str, Any], urls: list[str]
 ) -> None:
     assert INVENTORY.api_urls(["ms3"], {"ms3": SERVERS["ms3"] | variables}) == urls
 
 
-def test_the_filters_repeat_the_defaults_of_the_role() -> None:
+def test_the_filters_constants_equal_the_defaults_of_the_role() -> None:
     defaults = "roles/map_server/defaults/main.yml"
     assert value_in(defaults, "map_server_mesh_port") == str(INVENTORY.MESH_PORT)
     assert value_in(defaults, "map_server_admin") == f'{{listen: "{INVENTORY.API_LISTEN}"}}'
 
 
-def test_a_machine_sends_from_its_addresses_or_else_from_that_of_ansible() -> None:
+def test_source_addresses_default_to_the_ansible_host() -> None:
     hostvars = SERVERS | {"ms2": SERVERS["ms2"] | {"common_addresses": ["192.0.2.2", "fd00::2"]}}
     found = INVENTORY.addresses(["ms1.example", "ms2", "ms3", "removed"], hostvars)
     assert found == ["ms1.example", "192.0.2.2", "fd00::2", "10.0.0.3"]
@@ -73,7 +73,7 @@ def pem(body: str) -> str:
     return f"-----BEGIN CERTIFICATE-----\n{body}\n-----END CERTIFICATE-----\n"
 
 
-def test_only_a_server_that_was_not_asked_keeps_its_former_certificate() -> None:
+def test_only_a_server_that_was_not_contacted_keeps_its_former_certificate() -> None:
     hostvars = {
         "asked": {"map_server_certificate": pem("new")},
         "off": {},
@@ -93,11 +93,13 @@ def test_a_server_cannot_add_a_certificate_under_another_name() -> None:
 @pytest.mark.parametrize(
     ("listen", "port"), [("0.0.0.0:9342", 9342), ("[::]:443", 443), ("/run/a:1", 0), ("", 0)]
 )
-def test_only_a_listener_on_an_address_has_a_port(listen: str, port: int) -> None:
+def test_listen_port_is_zero_for_a_unix_socket_or_a_disabled_listener(
+    listen: str, port: int
+) -> None:
     assert INVENTORY.listen_port(listen) == port
 
 
-def test_the_roles_ask_for_the_versions_that_the_packages_are_built_with() -> None:
+def test_the_roles_and_the_build_script_derive_the_same_package_version() -> None:
     built = runpy.run_path(str(COLLECTION.parents[1] / "scripts/package.py"))["debian_version"]
     system = {"ID": "ubuntu", "VERSION_ID": "24.04"}
     for release in ("0.3.0", "1.0a1", "1.0b2", "1.0rc1", "1.0.dev3", "1.0rc1.dev3", "1.0.post1"):

@@ -1,4 +1,4 @@
-"""The filter ``keep_changes``: a deployment undoes nothing that a command has set."""
+"""The filter ``keep_changes``: a deployment undoes no manual change made with ``wgmap``."""
 
 import json
 from typing import Any
@@ -51,7 +51,7 @@ GROUP_ROW: Row = GROUP | {
 }
 EMPTY: Row = {"tenants": [], "peers": [], "groups": [], "policies": {}}
 CLUSTER = EMPTY | {"tenants": [TENANT], "peers": [PEER]}
-# By key of a peer: two values of the inventory, and one that a command sets.
+# For each setting of a peer: two inventory values, and one manual value.
 VALUES = {
     "prefixes": (["10.66.1.1/32"], ["10.66.1.2/32"], ["10.66.50.0/24"]),
     "allowed_endpoints": (["192.0.2.0/24"], ["198.51.100.0/24"], ["203.0.113.0/24"]),
@@ -60,7 +60,7 @@ VALUES = {
 
 
 def deploy(agent: Row, *, last: Row | None, overwrite: bool = False, **cluster: Any) -> Any:
-    """Deploy a host after a deployment of ``last``. With None, the record is lost."""
+    """Run the filter for a host last deployed as ``last``; None means that the record is lost."""
     record = {}
     if last is not None:
         record = DEPLOYED.keep_changes([last | {"control_key": ""}], EMPTY, {})["deployed"]
@@ -69,7 +69,7 @@ def deploy(agent: Row, *, last: Row | None, overwrite: bool = False, **cluster: 
 
 
 def conflict(agent: Row, *, last: Row | None, **cluster: Any) -> str:
-    """Return why a host stops, and check that it goes on with ``common_overwrite``."""
+    """Return a host's conflict message, and check that ``common_overwrite`` resolves it."""
     assert deploy(agent, last=last, overwrite=True, **cluster)["agents"] == [agent]
     kept = deploy(agent, last=last, **cluster)
     assert kept["agents"] == kept["members"] == []
@@ -79,7 +79,7 @@ def conflict(agent: Row, *, last: Row | None, **cluster: Any) -> str:
 
 
 @pytest.mark.parametrize("key", VALUES)
-def test_a_value_of_the_last_deployment_follows_the_inventory(key: str) -> None:
+def test_a_value_set_by_the_last_deployment_is_updated_from_the_inventory(key: str) -> None:
     old, new, _ = VALUES[key]
     for agent in (AGENT | {key: new}, AGENT):
         kept = deploy(agent, last=AGENT | {key: old}, peers=[PEER | {key: old}])
@@ -90,7 +90,7 @@ def test_a_value_of_the_last_deployment_follows_the_inventory(key: str) -> None:
 @pytest.mark.parametrize(
     ("key", "value"), [("allowed_endpoints", ["203.0.113.0/24"]), ("tags", ["db"]), ("exit", True)]
 )
-def test_a_commands_value_stays_while_the_inventory_is_silent(
+def test_a_manual_value_is_kept_while_the_inventory_leaves_it_unset(
     key: str, value: Any, overwrite: bool
 ) -> None:
     peers = [PEER | {key: value}]
@@ -100,41 +100,48 @@ def test_a_commands_value_stays_while_the_inventory_is_silent(
     assert first["kept"]["acme/a1"][0].startswith(f"agent_{key} is not set, so peer acme/a1 keeps")
 
 
-def test_a_withdrawn_tag_that_a_restore_has_brought_back_stops_its_host() -> None:
+@pytest.mark.parametrize("steps", [[[]], [["web"], []]], ids=["at once", "in two steps"])
+def test_a_withdrawn_tag_that_a_restore_has_brought_back_is_a_conflict(
+    steps: list[list[str]],
+) -> None:
     tagged = CLUSTER | {"peers": [PEER | {"tags": ["admin"]}]}
     record: Row = {}
-    for agent, cluster in ((NEW | {"tags": ["admin"]}, EMPTY), (AGENT, tagged), (AGENT, CLUSTER)):
-        record = DEPLOYED.keep_changes([agent], cluster, record)["deployed"]
+    cluster = tagged
+    for tags in (["admin"], *steps, []):
+        record = DEPLOYED.keep_changes([AGENT | {"tags": tags}], cluster, record)["deployed"]
+        cluster = CLUSTER | {"peers": [PEER | {"tags": tags}]}
     assert "agent_tags: " in DEPLOYED.keep_changes([AGENT], tagged, record)["conflicts"]["acme/a1"]
     assert DEPLOYED.keep_changes([AGENT], tagged, record, overwrite=True)["agents"] == [AGENT]
 
 
-def test_without_the_record_a_tag_that_the_inventory_lacks_stops_its_host() -> None:
+def test_without_a_deployment_record_a_tag_missing_from_the_inventory_is_a_conflict() -> None:
     assert conflict(AGENT, last=None, peers=[PEER | {"tags": ["admin"]}]).startswith("agent_tags: ")
 
 
-@pytest.mark.parametrize("key", ["", "key of a2"])
+@pytest.mark.parametrize("key", ["", "key of a2", "key of a namesake"])
 def test_a_deleted_host_that_lies_about_its_key_stays_deleted(key: str) -> None:
     record = DEPLOYED.keep_changes([AGENT], CLUSTER, {})["deployed"]
-    cluster = CLUSTER | {"peers": [PEER | {"name": "a2", "control_key": "key of a2"}]}
+    namesake = PEER | {"tenant": "blue", "control_key": "key of a namesake"}
+    cluster = CLUSTER | {"peers": [PEER | {"name": "a2", "control_key": "key of a2"}, namesake]}
     kept = DEPLOYED.keep_changes([AGENT | {"control_key": key}], cluster, record)
     assert "was deleted" in kept["conflicts"]["acme/a1"]
+    assert kept["deployed"] == record
 
 
 @pytest.mark.parametrize("key", VALUES)
-def test_a_commands_value_stops_a_host_whose_inventory_has_another(key: str) -> None:
+def test_a_manual_value_that_differs_from_the_inventory_is_a_conflict(key: str) -> None:
     old, _, manual = VALUES[key]
     agent = AGENT | {key: old}
     message = conflict(agent, last=agent, peers=[PEER | {key: manual}])
     assert message.startswith(f"agent_{key}: peer acme/a1 has {manual}")
 
 
-def test_a_value_that_a_command_has_removed_does_not_come_back() -> None:
+def test_a_manually_removed_value_is_a_conflict_and_is_not_restored() -> None:
     agent = AGENT | {"exit": True}
     assert conflict(agent, last=agent).startswith("agent_exit: peer acme/a1 has none")
 
 
-def test_a_commands_value_that_the_inventory_adopts_is_no_conflict_in_any_spelling() -> None:
+def test_a_manual_value_that_the_inventory_adopts_in_any_notation_is_no_conflict() -> None:
     agent = AGENT | {"prefixes": ["FD66::1/128", "10.66.1.1/32"], "tags": ["b", "a"]}
     peer = PEER | {"prefixes": ["10.66.1.1/32", "fd66::1/128"], "tags": ["a", "b"]}
     assert deploy(agent, last=AGENT | {"prefixes": ["10.66.9.9/32"]}, peers=[peer])["agents"] == [
@@ -142,12 +149,12 @@ def test_a_commands_value_that_the_inventory_adopts_is_no_conflict_in_any_spelli
     ]
 
 
-def test_addresses_from_the_pool_give_way_to_the_inventory() -> None:
+def test_inventory_prefixes_replace_addresses_from_the_pool() -> None:
     agent = AGENT | {"prefixes": ["10.66.1.1/32"]}
     assert deploy(agent, last=AGENT)["agents"] == [agent]
 
 
-def test_without_the_record_only_a_host_that_differs_stops() -> None:
+def test_without_a_deployment_record_only_a_host_that_differs_has_a_conflict() -> None:
     agent = AGENT | {"prefixes": PEER["prefixes"], "tags": ["web"]}
     assert deploy(agent, last=None, peers=[PEER | {"tags": ["web"]}])["agents"] == [agent]
     assert conflict(agent, last=None, peers=[PEER | {"tags": ["old"]}]).startswith("agent_tags: ")
@@ -164,11 +171,11 @@ def test_a_conflict_stops_no_other_host_and_keeps_the_hosts_record() -> None:
     assert "peer acme/a2" in kept["deployed"]
 
 
-def test_a_host_takes_no_value_from_a_namesake() -> None:
+def test_a_new_host_inherits_no_value_from_another_peer_of_the_same_name() -> None:
     assert deploy(NEW, last=None, peers=[PEER | {"tags": ["admin"]}])["agents"] == [NEW]
 
 
-def test_a_host_whose_peer_was_deleted_stops() -> None:
+def test_a_host_whose_peer_was_deleted_has_a_conflict() -> None:
     assert conflict(AGENT, last=AGENT, peers=[]).startswith("agent_name: a1 had joined")
 
 
@@ -180,17 +187,17 @@ def test_a_host_whose_peer_was_deleted_stops() -> None:
 def test_a_suspension_only_postpones_a_join(cluster: Row) -> None:
     assert deploy(AGENT, last=AGENT, **cluster)["agents"] == [AGENT]
     kept = deploy(NEW, last=AGENT, **cluster)
-    assert (kept["agents"], kept["conflicts"], kept["suspended"]) == ([], {}, ["acme/a1"])
+    assert (kept["agents"], kept["conflicts"], kept["suspended"]) == ([NEW], {}, ["acme/a1"])
 
 
 @pytest.mark.parametrize("change", [{"overlay": ["10.0.0.0/8"]}, {"domain": "corp"}], ids=str)
-def test_a_tenant_that_a_command_has_changed_stops_its_hosts(change: Row) -> None:
+def test_a_manually_changed_tenant_is_a_conflict_for_its_hosts(change: Row) -> None:
     message = conflict(AGENT, last=AGENT, tenants=[TENANT | change])
     assert message.startswith(f"agent_{next(iter(change))}: tenant acme has ")
     assert deploy(AGENT, last=AGENT | change, tenants=[TENANT | change])["agents"] == [AGENT]
 
 
-def test_an_inherited_overlay_gives_way_to_the_inventory() -> None:
+def test_the_inventory_replaces_an_inherited_overlay_without_a_conflict() -> None:
     tenant = TENANT | {"overlay": ["10.0.0.0/8"], "own_overlay": False}
     assert deploy(AGENT, last=None, tenants=[tenant])["conflicts"] == {}
 
@@ -209,14 +216,14 @@ def with_policy(text: str) -> Row:
         pytest.param(AGENT, with_policy("old"), "manual", id="no file"),
     ],
 )
-def test_a_policy_that_undoes_no_command_goes_on(
+def test_a_policy_that_undoes_no_manual_change_is_no_conflict(
     agent: Row, last: Row | None, in_force: str
 ) -> None:
     assert deploy(agent, last=last, policies={"acme": in_force})["conflicts"] == {}
 
 
 @pytest.mark.parametrize(("in_force", "found"), [("manual", "another policy"), ("", "none")])
-def test_a_policy_that_a_command_has_changed_or_removed_stays(in_force: str, found: str) -> None:
+def test_a_manually_changed_or_removed_policy_is_a_conflict(in_force: str, found: str) -> None:
     agent = with_policy("old")
     message = conflict(agent, last=agent, policies={"acme": in_force})
     assert message.startswith(f"agent_policy: the policy of tenant acme has {found},")
@@ -226,12 +233,12 @@ MEMBER = AGENT | {"group": GROUP}
 IN_GROUP = [PEER | {"group": "Edge"}]
 
 
-def test_a_group_as_the_cluster_spells_it_is_no_conflict() -> None:
+def test_a_group_in_the_clusters_canonical_notation_is_no_conflict() -> None:
     kept = deploy(MEMBER, last=None, peers=IN_GROUP, groups=[GROUP_ROW])
     assert kept["members"] == [MEMBER]
 
 
-def test_a_group_keeps_what_a_command_has_added() -> None:
+def test_a_group_keeps_manually_added_settings() -> None:
     added = {"tags": ["manual"], "exit": True}
     kept = deploy(MEMBER, last=MEMBER, peers=IN_GROUP, groups=[GROUP_ROW | added])
     assert kept["members"] == [AGENT | {"group": GROUP | added}]
@@ -246,15 +253,15 @@ def test_a_group_keeps_what_a_command_has_added() -> None:
         ({"prefixes": [*GROUP_ROW["prefixes"], "10.66.9.0/24"]}, "agent_group_prefixes"),
     ],
 )
-def test_a_group_that_a_command_has_changed_stops_its_members(change: Row, variable: str) -> None:
+def test_a_manually_changed_group_is_a_conflict_for_its_members(change: Row, variable: str) -> None:
     message = conflict(MEMBER, last=MEMBER, peers=IN_GROUP, groups=[GROUP_ROW | change])
     assert message.startswith(f"{variable}: group acme/edge has ")
 
 
-def test_a_membership_by_command_stays_and_its_group_is_left_alone() -> None:
+def test_a_manual_group_membership_is_kept_and_its_group_is_not_changed() -> None:
     kept = deploy(AGENT, last=AGENT, peers=IN_GROUP, groups=[GROUP_ROW])
     assert (kept["agents"], kept["members"]) == ([AGENT | {"group": {"name": "Edge"}}], [])
 
 
-def test_a_host_that_a_command_took_out_of_its_group_stops() -> None:
+def test_a_host_manually_removed_from_its_group_has_a_conflict() -> None:
     assert conflict(MEMBER, last=MEMBER, groups=[GROUP_ROW]).startswith("agent_group: ")

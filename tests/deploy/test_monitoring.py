@@ -25,7 +25,7 @@ DAY_S = 86400
 
 
 def slow(histogram: str, bound: float, fast: int) -> dict[str, tuple[str, str]]:
-    """Return series in which a little less, and a little more, than ``fast`` of 1000 are fast."""
+    """Return histogram series with just under, and just over, ``fast`` fast samples in 1000."""
     return {
         f'{histogram}_seconds_bucket{{le="{bound}"}}': (f"0+{fast - 5}", f"0+{fast + 5}"),
         f'{histogram}_seconds_bucket{{le="10"}}': ("0+1000", "0+1000"),
@@ -108,7 +108,6 @@ CASES: dict[str, dict[str, tuple[str, str]]] = {
         A + "queue_dropped_total": ("0+1", "7"),
         A + "icmp_unreachable_rate_limited_total": ("0", "0"),
     },
-    "WgmapTestAlert": {S + "test_alert": ("1", "_")},
 }
 ON_ETCD: dict[str, dict[str, tuple[str, str]]] = {
     "WgmapNoLeader": {S + "has_leader": ("0", "0"), S + "etcd_writable": ("_", "0")},
@@ -124,7 +123,7 @@ ON_ETCD: dict[str, dict[str, tuple[str, str]]] = {
 
 @pytest.fixture(scope="module")
 def written(tmp_path_factory: pytest.TempPathFactory) -> ControlHost:
-    """Return a directory with the files of the role."""
+    """Run the Ansible monitoring role, and return the directory with the files that it wrote."""
     control = ControlHost(tmp_path_factory.mktemp("monitoring"))
     control.make()
     done = play(control, SERVERS, AGENTS)
@@ -141,7 +140,9 @@ def test_servers_are_scraped_by_default_and_agents_are_not(written: ControlHost)
     assert targets("agents.json") == []
 
 
-def test_the_play_stops_if_nobody_would_be_alerted(tmp_path: Path) -> None:
+def test_the_play_fails_without_an_alertmanager_or_a_servers_metrics_endpoint(
+    tmp_path: Path,
+) -> None:
     control = ControlHost(tmp_path)
     control.make()
     done = play(control, SERVERS | {"ms2": ""}, {"a1": ""}, monitoring_alertmanagers=[])
@@ -150,7 +151,7 @@ def test_the_play_stops_if_nobody_would_be_alerted(tmp_path: Path) -> None:
         assert re.search(f'"msg": "[^"]*{advice}', done.output)
 
 
-def test_an_edited_configuration_of_prometheus_is_kept(tmp_path: Path) -> None:
+def test_a_hand_edited_prometheus_configuration_is_not_overwritten(tmp_path: Path) -> None:
     control = ControlHost(tmp_path)
     own = tmp_path / "prometheus.yml"
     control.make()
@@ -161,13 +162,13 @@ def test_an_edited_configuration_of_prometheus_is_kept(tmp_path: Path) -> None:
     assert own.read_text() == "global: {}\n"
 
 
-def test_prometheus_takes_configuration_and_rules(written: ControlHost) -> None:
+def test_promtool_accepts_the_generated_configuration_and_rules(written: ControlHost) -> None:
     done = written.run("promtool", "check", "config", str(written.directory / "prometheus.yml"))
     assert done.code == 0, done.output
     assert f" {len(RULES)} rules found" in done.output
 
 
-def test_alerts_fire_when_they_should_and_not_otherwise(written: ControlHost) -> None:
+def test_each_alert_fires_on_faulty_series_and_not_on_healthy_ones(written: ControlHost) -> None:
     def case(alert: str, series: dict[str, tuple[str, str]], *, fires: bool) -> dict[str, Any]:
         minutes = {"1h": 61, "30m": 31}.get(RULES[alert]["for"], 21)
         firing = {
@@ -193,7 +194,7 @@ def test_alerts_fire_when_they_should_and_not_otherwise(written: ControlHost) ->
     assert done.code == 0, done.output
 
 
-def test_thresholds_are_the_constants_of_the_code() -> None:
+def test_alert_thresholds_equal_the_constants_in_the_code() -> None:
     thresholds = {
         "WgmapMapServerLagging": RaftSettings().retain_entries,
         "WgmapDiskAlmostFull": health.MIN_FREE_BYTES,
@@ -207,7 +208,7 @@ def test_thresholds_are_the_constants_of_the_code() -> None:
 
 
 def test_every_alert_has_a_runbook() -> None:
-    _, *entries = (REPOSITORY / "docs/runbooks.md").read_text().split("\n## ")
+    _, *entries = (REPOSITORY / "docs/operate/runbooks.md").read_text().split("\n## ")
     runbooks = dict(entry.split("\n", 1) for entry in entries)
     assert list(runbooks) == list(RULES)
     for name, rule in RULES.items():
@@ -218,18 +219,24 @@ def test_every_alert_has_a_runbook() -> None:
         delay = "at once" if rule["for"] == "0s" else f"after {rule['for']}"
         assert f"{rule['labels']['severity'].title()}, fires {delay}." in runbook, name
         assert set(re.findall(r"\d[\d.]*", summary)) <= set(runbook.split()), name
-        assert rule["annotations"]["runbook_url"].endswith(f"docs/runbooks.md#{name.lower()}")
+        assert rule["annotations"]["runbook_url"].endswith(
+            f"docs/operate/runbooks.md#{name.lower()}"
+        )
 
 
-def test_only_metrics_that_exist_are_used() -> None:
-    text = "".join(file.read_text() for file in (*FILES.iterdir(), REPOSITORY / "docs/runbooks.md"))
+def test_alerts_dashboard_and_runbooks_use_only_existing_metrics() -> None:
+    text = "".join(
+        file.read_text() for file in (*FILES.iterdir(), REPOSITORY / "docs/operate/runbooks.md")
+    )
     used = set(re.findall(r"\bwgmap_(?:agent|server)_\w+", text))
     assert len(used) > 30
     families = {re.sub(r"_(bucket|sum|count)$", "", name) for name in used}
     assert families - agent_names() - server_names() == set()
 
 
-def test_the_dashboard_is_whole(written: ControlHost) -> None:
+def test_dashboard_panels_are_complete_and_have_unique_ids_and_positions(
+    written: ControlHost,
+) -> None:
     dashboard: dict[str, Any] = json.loads((written.directory / "wgmap/wgmap.json").read_text())
     panels = dashboard["panels"]
     assert len({panel["id"] for panel in panels}) == len(panels)

@@ -37,7 +37,7 @@ def test_the_wheel_has_no_attack_tools() -> None:
 
 
 @pytest.mark.parametrize("package", [AGENT, SERVER])
-def test_the_scripts_are_executable(package: str) -> None:
+def test_the_maintainer_scripts_are_executable(package: str) -> None:
     files = (path for path in (DEBIAN / package).rglob("*") if path.is_file())
     scripts = [path for path in files if path.read_text().startswith("#!")]
     assert {"postinst", "prerm", "postrm"} < {path.name for path in scripts}
@@ -50,7 +50,7 @@ def test_only_removing_the_agent_stops_the_gateways_interface() -> None:
 
 
 @pytest.mark.parametrize("daemon", [AGENT, "wgmap-tenants"])
-def test_a_removal_stops_vrrp_first_and_a_purge_deletes_its_file(daemon: str) -> None:
+def test_a_removal_stops_vrrp_first_and_a_purge_deletes_its_configuration(daemon: str) -> None:
     stopped = " ".join(re.findall(r"^systemctl stop (.*)", read(AGENT, "DEBIAN/prerm"), re.M))
     assert stopped.split().index(f"{daemon}-vrrp") < stopped.split().index(daemon)
     unit = read(AGENT, f"{UNITS}/{daemon}-vrrp.service")
@@ -70,12 +70,12 @@ def test_a_daemon_may_write_only_the_sysctls_that_it_needs(
     assert re.findall(r"^ReadWritePaths=-/proc/sys/(.*)", unit, re.M) == folders
 
 
-def test_a_servers_processes_may_give_up_their_rights() -> None:
+def test_the_server_unit_allows_the_system_calls_that_drop_privileges() -> None:
     unit = read(SERVER, f"{UNITS}/{SERVER}.service")
     assert "\nSystemCallFilter=capset seccomp\n" in unit.partition("~@privileged")[2]
 
 
-def test_a_plain_host_may_not_take_the_descriptors_of_another_process() -> None:
+def test_the_default_agent_unit_does_not_allow_pidfd_getfd() -> None:
     assert "pidfd_getfd" not in read(AGENT, f"{UNITS}/{AGENT}.service")
 
 

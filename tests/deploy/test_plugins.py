@@ -29,14 +29,14 @@ def trouble(*servers: dict[str, Any], leader: str | None = "ms1") -> list[str]:
     return found
 
 
-def test_the_trouble_of_one_server_can_be_asked_for() -> None:
+def test_the_health_check_can_be_limited_to_one_server() -> None:
     servers = server("ms1"), server("ms2", authoritative=False)
     status = json.dumps({"leader": "ms1", "servers": servers})
     assert CLUSTER.trouble(status, only="ms1") == []
     assert CLUSTER.trouble(status, only="ms2") == ["ms2 does not answer authoritatively"]
 
 
-def test_a_cluster_that_is_well_has_no_trouble() -> None:
+def test_a_healthy_cluster_reports_no_problem() -> None:
     assert trouble(server("ms1"), server("ms2", applied=4500)) == []
 
 
@@ -51,7 +51,7 @@ def test_a_cluster_that_is_well_has_no_trouble() -> None:
         ({"applied_index": 3000}, "ms2 is 2000 entries behind"),
     ],
 )
-def test_each_trouble_names_the_server(changes: dict[str, Any], says: str) -> None:
+def test_each_health_problem_names_its_server(changes: dict[str, Any], says: str) -> None:
     assert trouble(server("ms1"), server("ms2", **changes)) == [says]
 
 
@@ -62,14 +62,14 @@ def test_a_server_that_still_runs_another_release_is_named() -> None:
     assert CLUSTER.trouble(text, expected={"ms2": "2"}) == ["ms2 runs None, not 2"]
 
 
-def test_a_server_that_is_known_to_be_away_is_no_trouble() -> None:
+def test_a_server_listed_as_absent_is_not_reported_as_unreachable() -> None:
     away = server("ms2", state="unreachable", applied=None, fresh=None)
     status = json.dumps({"leader": "ms1", "servers": [server("ms1"), away]})
     assert CLUSTER.trouble(status, ["ms2"]) == []
     assert CLUSTER.trouble(status, ["ms1"]) == ["ms2 is unreachable"]
 
 
-def test_no_leader_and_no_answer_are_trouble() -> None:
+def test_a_missing_leader_and_an_unreadable_status_are_health_problems() -> None:
     assert trouble(server("ms1"), leader=None) == ["there is no leader"]
     for text in ("", "{}", "null", '{"servers": []}'):
         assert CLUSTER.trouble(text) == ["the server does not tell its state"]
@@ -104,7 +104,12 @@ TENANTS = json.dumps(
     [
         (
             [],
-            {"a1": ["--tenant", "default", "--prefix", "10.66.1.1/32", "--prefix", "fd66::1/128"]},
+            {
+                "a1": [
+                    *("--tenant", "default", "--prefix", "10.66.1.1/32", "--prefix", "fd66::1/128"),
+                    *("--allowed-endpoint", "192.0.2.0/24"),
+                ]
+            },
         ),
         ([PEER], {}),
         (
@@ -120,7 +125,9 @@ TENANTS = json.dumps(
         ([{**PEER, "tenant": "acme"}], {"refused": "tenant acme"}),
     ],
 )
-def test_who_is_enrolled_and_how(known: list[dict[str, Any]], todo: dict[str, Any]) -> None:
+def test_enrolment_invites_changes_or_refuses_a_host_depending_on_its_peer(
+    known: list[dict[str, Any]], todo: dict[str, Any]
+) -> None:
     found = ENROLMENT.enrolment([AGENT], json.dumps(known))
     assert found["invitations"].get("default/a1") == todo.get("a1")
     assert [entry["arguments"] for entry in found["changed"]] == (
@@ -138,7 +145,7 @@ def test_who_is_enrolled_and_how(known: list[dict[str, Any]], todo: dict[str, An
         ([], ["web"], [["--no-tags"]]),
     ],
 )
-def test_tags_follow_the_inventory(
+def test_a_peers_tags_are_updated_to_match_the_inventory(
     wanted: list[str], present: list[str], arguments: list[list[str]]
 ) -> None:
     todo = ENROLMENT.enrolment([AGENT | {"tags": wanted}], json.dumps([PEER | {"tags": present}]))
@@ -149,7 +156,7 @@ def test_tags_follow_the_inventory(
     ("wanted", "present", "arguments"),
     [("Edge", "edge", []), ("edge", "core", [["--group", "edge"]]), ("", "edge", [["--no-group"]])],
 )
-def test_membership_follows_the_inventory(
+def test_group_membership_is_updated_to_match_the_inventory(
     wanted: str, present: str, arguments: list[list[str]]
 ) -> None:
     agent = AGENT | {"group": {"name": wanted}}
@@ -193,12 +200,14 @@ def group_changes(row: dict[str, Any], *members: dict[str, Any]) -> Any:
         ),
     ],
 )
-def test_a_group_follows_the_inventory(wanted: dict[str, Any], options: list[str]) -> None:
+def test_a_group_is_added_or_updated_to_match_the_inventory(
+    wanted: dict[str, Any], options: list[str]
+) -> None:
     commands = [["set", "--yes", "edge", "--tenant", "acme", *options]] if options else []
     assert group_changes({}, wanted, wanted) == {"commands": commands, "stopped": {}, "refused": []}
 
 
-def test_a_group_of_another_tenant_is_another_group() -> None:
+def test_a_group_is_added_though_another_tenant_has_one_of_the_same_name() -> None:
     [command] = group_changes({"tenant": "blue"}, {})["commands"]
     assert command[0] == "add"
 
@@ -220,7 +229,7 @@ def test_a_harmful_change_of_a_group_is_refused(
     assert says in [*found["stopped"].values(), *found["refused"]][0]
 
 
-def test_members_offer_the_networks_that_are_no_pools() -> None:
+def test_members_offer_routes_for_all_group_networks_except_device_pools() -> None:
     prefixes = ["10.66.200.0/24", "10.66.128.0/18", "10.66.0.53/32"]
     assert GROUPS.offered_routes(prefixes, has_devices=True) == prefixes[:1]
     assert GROUPS.offered_routes(prefixes, has_devices=False) == prefixes[:2]
@@ -244,7 +253,9 @@ SIGNED = {"trust_dir": "/srv/trust"}
         ([SIGNED | {"tenant": "acme"}], "no host can move"),
     ],
 )
-def test_a_host_must_fit_the_signing_directory(changes: list[dict[str, Any]], reason: str) -> None:
+def test_a_host_that_does_not_match_its_tenants_signing_directory_is_refused(
+    changes: list[dict[str, Any]], reason: str
+) -> None:
     agents = [AGENT | change for change in changes]
     tenants = json.dumps([row | {"signed": True} for row in json.loads(TENANTS)])
     [refusal] = ENROLMENT.enrolment(agents, json.dumps([PEER]), tenants)["stopped"].values()
@@ -260,7 +271,7 @@ def test_a_reinstalled_host_keeps_its_name_and_addresses() -> None:
 
 
 @pytest.mark.parametrize("key", ["", "key of a deleted peer"])
-def test_the_namesake_of_a_host_does_not_get_its_settings(key: str) -> None:
+def test_another_machine_with_a_hosts_name_does_not_get_its_settings(key: str) -> None:
     agent = AGENT | {"control_key": key, "tags": ["admin"]}
     found = ENROLMENT.enrolment([agent], json.dumps([PEER]), TENANTS)
     assert found["changed"] == []
@@ -289,7 +300,7 @@ def test_a_host_is_compared_with_the_peer_of_its_own_tenant() -> None:
     assert not any((found["tenants"], found["invitations"], found["refused"]))
 
 
-def test_missing_tenants_are_made_once_and_have_their_own_names() -> None:
+def test_a_missing_tenant_is_created_once_and_host_names_are_scoped_by_tenant() -> None:
     new = AGENT | {"control_key": ""}
     agents = [new | {"tenant": tenant} for tenant in ("acme", "blue")]
     agents.append(new | {"tenant": "blue", "name": "a2"})
@@ -306,7 +317,7 @@ def test_missing_tenants_are_made_once_and_have_their_own_names() -> None:
         ({"domain": "acme.example"}, ["--domain", "acme.example"]),
     ],
 )
-def test_a_tenant_follows_the_inventory_if_its_hosts_agree(
+def test_a_tenant_is_updated_from_the_inventory_only_if_its_hosts_agree(
     change: dict[str, Any], options: list[str]
 ) -> None:
     changed = AGENT | {"tenant": "acme"} | change
@@ -326,17 +337,17 @@ def test_a_tenant_follows_the_inventory_if_its_hosts_agree(
         (["10.67.0.0/16", "10.66.0.0/16", "fd66::/64"], True),
     ],
 )
-def test_the_order_of_an_overlay_counts_within_a_family(
+def test_the_order_of_overlay_prefixes_matters_only_within_an_address_family(
     overlay: list[str], is_changed: bool
 ) -> None:
-    """The first prefix of each family is the pool."""
+    """Order matters, because the first overlay prefix of each family is the address pool."""
     present = ["10.66.0.0/16", "10.67.0.0/16", "fd66::/64"]
     tenants = json.dumps([json.loads(TENANTS)[0] | {"overlay": present}])
     found = ENROLMENT.enrolment([AGENT | {"overlay": overlay}], "[]", tenants)
     assert bool(found["tenants"]) == is_changed
 
 
-def test_a_tenant_has_one_policy_file() -> None:
+def test_hosts_of_one_tenant_must_name_the_same_policy_file() -> None:
     files = [
         ("default", ""),
         ("acme", "a.toml"),
@@ -355,13 +366,13 @@ def test_a_tenant_has_one_policy_file() -> None:
     assert found["refused"] == ["a1: agent_policy: another host of tenant acme names a.toml"]
 
 
-def test_endpoints_that_are_allowed_no_more_are_taken_away() -> None:
+def test_allowed_endpoints_dropped_from_the_inventory_are_removed_from_the_peer() -> None:
     found = ENROLMENT.enrolment([AGENT | {"allowed_endpoints": []}], json.dumps([PEER]))
     arguments = ["--tenant", "default", "--no-allowed-endpoints"]
     assert found["changed"] == [{"name": "a1", "arguments": arguments}]
 
 
-def test_the_contact_is_a_server_that_has_a_leader() -> None:
+def test_playbooks_contact_a_server_that_reports_a_leader() -> None:
     def answer(host: str, leader: str | None) -> dict[str, Any]:
         servers = [{"name": name, "leader": name == leader} for name in ("ms3", "ms4")]
         return {"item": host, "rc": 0, "stdout": json.dumps({"servers": servers})}
@@ -372,7 +383,7 @@ def test_the_contact_is_a_server_that_has_a_leader() -> None:
     assert found == {"host": "b", "servers": ["ms3", "ms4"]}
 
 
-def test_an_agent_gets_only_the_known_keys_of_servers_that_have_joined() -> None:
+def test_agent_toml_lists_only_joined_servers_and_only_their_known_fields() -> None:
     entry = {"name": "ms2", "control_key": "KEY", "endpoint": "ms2:1", "control_address": "fd77::2"}
     first = entry | {"name": "ms1", "other_endpoints": ["ms1:443"]}
     invited = {"name": "ms3", "control_key": None}
@@ -382,7 +393,7 @@ def test_an_agent_gets_only_the_known_keys_of_servers_that_have_joined() -> None
     assert CONTACT.server_entries([]) == []
 
 
-def test_hosts_with_a_page_on_an_address_are_asked() -> None:
+def test_only_hosts_with_metrics_on_a_tcp_address_become_scrape_targets() -> None:
     hostvars = {
         "ms1": {"map_server_metrics": "192.0.2.1:9342"},
         "ms2": {"map_server_metrics": "/run/wgmap/metrics.sock"},
@@ -403,12 +414,14 @@ def test_hosts_with_a_page_on_an_address_are_asked() -> None:
         ({"metrics": "[::]:9", "common_addresses": ["10.0.0.1", "fd00::1"]}, "[fd00::1]:9"),
     ],
 )
-def test_a_wildcard_is_scraped_at_the_hosts_address(variables: dict[str, Any], target: str) -> None:
+def test_a_wildcard_listener_is_scraped_at_the_hosts_address(
+    variables: dict[str, Any], target: str
+) -> None:
     [entry] = MONITORING.scrape_targets(["ms1"], {"ms1": variables}, "metrics", "0.0.0.0:9342")
     assert entry["targets"] == [target]
 
 
-def test_a_removed_server_is_neither_scraped_nor_missed() -> None:
+def test_a_removed_server_is_neither_scraped_nor_reported_as_unscraped() -> None:
     hostvars = {"ms1": {"map_server_is_removed": True}, "ms2": {"metrics": ""}}
     assert MONITORING.scrape_targets(list(hostvars), hostvars, "metrics", "0.0.0.0:9342") == []
     assert MONITORING.unscraped(list(hostvars), hostvars, []) == ["ms2"]
@@ -461,23 +474,23 @@ WRONG: dict[str, list[Any]] = {
 }
 
 
-def test_good_settings_are_let_through() -> None:
+def test_valid_settings_are_accepted() -> None:
     assert SETTINGS.wrong_settings(GOOD) == []
 
 
-def test_a_session_is_within_the_overlay_only_by_a_valid_address() -> None:
+def test_an_ssh_client_is_within_the_overlay_only_with_a_valid_address_in_it() -> None:
     clients = "10.66.5.9", "10.67.5.9", "fe80::1%eth0", "{"
     assert [each for each in clients if SETTINGS.is_within(each, ["10.66.0.0/16"])] == ["10.66.5.9"]
 
 
-def test_every_setting_that_is_judged_is_tested() -> None:
+def test_every_validated_setting_has_an_invalid_test_value() -> None:
     assert set(SETTINGS.CHECKS) == set(WRONG)
 
 
 @pytest.mark.parametrize(
     ("name", "value"), [(name, value) for name, values in WRONG.items() for value in values]
 )
-def test_a_wrong_setting_is_named_and_is_the_only_one(name: str, value: Any) -> None:
+def test_one_invalid_setting_gives_exactly_one_error_with_its_name(name: str, value: Any) -> None:
     [found] = SETTINGS.wrong_settings(GOOD | {name: value})
     assert found.startswith(f"{name}: ")
 
@@ -490,12 +503,12 @@ def test_a_wrong_setting_is_named_and_is_the_only_one(name: str, value: Any) -> 
         ("agent_group_port", "agent_data_port"),
     ],
 )
-def test_what_no_two_may_share_is_named(name: str, other: str) -> None:
+def test_two_settings_with_the_same_port_are_both_named(name: str, other: str) -> None:
     found = SETTINGS.wrong_settings(GOOD | {name: GOOD[other]})
     assert found == [f"{name}: {GOOD[other]} is {other} too"]
 
 
-def test_the_addresses_in_lans_need_an_interface_for_vrrp() -> None:
+def test_floating_lan_addresses_require_a_vrrp_interface() -> None:
     found = SETTINGS.wrong_settings(GOOD | {"agent_group_interface": ""})
     assert found == ["agent_group_interface: agent_group_lans needs it"]
 
@@ -510,7 +523,7 @@ def test_on_etcd_the_mesh_is_not_validated() -> None:
     ("endpoint", "given", "missing"),
     [("etcd1", 3, 0), ("etcd1", 0, 3), ("127.0.0.1:2379", 0, 3), ("localhost", 2, 1)],
 )
-def test_etcd_needs_all_three_files_even_on_loopback(
+def test_etcd_needs_all_three_tls_files_even_on_loopback(
     endpoint: str, given: int, missing: int
 ) -> None:
     files = dict.fromkeys(SETTINGS.ETCD_FILES, "") | dict.fromkeys(
@@ -520,7 +533,7 @@ def test_etcd_needs_all_three_files_even_on_loopback(
     assert len(found) == missing
 
 
-def test_all_that_is_wrong_is_said_at_once() -> None:
+def test_all_invalid_settings_are_reported_in_one_run() -> None:
     found = SETTINGS.wrong_settings({name: values[0] for name, values in WRONG.items()})
     assert [entry.partition(":")[0] for entry in found] == list(WRONG)
 
@@ -530,3 +543,12 @@ def test_a_host_that_its_tenant_has_revoked_stops_no_other_host() -> None:
     found = ENROLMENT.enrolment(agents, json.dumps([{**PEER, "revoked": True}]), TENANTS)
     assert (list(found["stopped"]), found["refused"]) == (["default/a1"], [])
     assert list(found["invitations"]) == ["default/a2"]
+
+
+def test_a_failed_command_is_attributed_to_its_tenant() -> None:
+    results = [
+        {"skipped": True},
+        {"rc": 1, "cmd": ["wgmap", "tenant", "set", "acme"], "stderr": "refused"},
+        {"rc": 32, "cmd": "wgmap policy apply - --tenant blue", "stderr": "", "msg": "broken pipe"},
+    ]
+    assert list(ENROLMENT.refusals(results)) == ["acme", "blue"]

@@ -57,7 +57,9 @@ def enrol(control: ControlHost, *arguments: str, code: int = 0, **agents: dict[s
 
 
 @pytest.mark.usefixtures("server")
-def test_a_bad_file_ends_the_run_before_a_change(control: ControlHost, tmp_path: Path) -> None:
+def test_an_invalid_policy_file_ends_the_run_before_any_change(
+    control: ControlHost, tmp_path: Path
+) -> None:
     (tmp_path / "policy.toml").write_text(POLICY.replace("tcp/22", "tcp/0"))
     client = Client(tmp_path / "admin.sock")
     audit = client.get("/v1/audit")
@@ -77,7 +79,7 @@ def test_check_mode_only_shows_the_differences(control: ControlHost, tmp_path: P
     assert not (tmp_path / "deployed.json").exists()
 
 
-def test_a_policy_is_applied_once_and_its_removal_by_command_stays(
+def test_a_policy_is_applied_once_and_its_manual_removal_is_not_undone(
     control: ControlHost, server: UiServer, tmp_path: Path
 ) -> None:
     client = Client(tmp_path / "admin.sock")

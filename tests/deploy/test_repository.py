@@ -1,4 +1,4 @@
-"""apt accepts the signed repository and nothing else, and orders the versions as we mean them.
+"""apt accepts only the correctly signed repository, and sorts the package versions as intended.
 
 The packages here are empty. tests/release installs the real ones on each distribution.
 """
@@ -32,7 +32,7 @@ def run(*command: object, **variables: str) -> subprocess.CompletedProcess[str]:
 
 
 def sign(repository: Path, **variables: str) -> subprocess.CompletedProcess[str]:
-    """Index and sign a repository, as a user whose home is the folder around it."""
+    """Index and sign an apt repository, with its parent directory as the user's home."""
     return run(SCRIPTS / "repository.sh", repository, HOME=str(repository.parent), **variables)
 
 
@@ -72,7 +72,7 @@ def offered(repository: Path, key: Path, host: Path) -> str:
     # The details differ between the releases of apt, which has replaced gpgv with sqv.
     [("InRelease", "is not signed"), ("main/binary-amd64/Packages", "Failed to fetch")],
 )
-def test_a_changed_index_is_refused(
+def test_apt_refuses_a_tampered_repository_index(
     repository: Path, tmp_path: Path, index: str, error: str
 ) -> None:
     key = repository / "wgmap.asc"
@@ -82,7 +82,7 @@ def test_a_changed_index_is_refused(
     assert error in offered(repository, key, tmp_path / "after")
 
 
-def test_the_generated_key_stays_until_another_one_is_named(
+def test_the_generated_signing_key_is_reused_until_another_key_is_given(
     repository: Path, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     first_key = tmp_path / "first.asc"
@@ -100,7 +100,9 @@ def test_the_generated_key_stays_until_another_one_is_named(
     assert "is not signed" in offered(repository, first_key, tmp_path / "old")
 
 
-def test_an_unknown_key_is_an_error_and_changes_nothing(repository: Path, tmp_path: Path) -> None:
+def test_an_unknown_signing_key_is_an_error_and_leaves_the_repository_intact(
+    repository: Path, tmp_path: Path
+) -> None:
     signed = sign(repository, SIGNING_KEY="nobody@wgmap.invalid")
     assert signed.returncode == 1
     assert "no secret key 'nobody@wgmap.invalid'" in signed.stderr

@@ -1,4 +1,4 @@
-"""The module ``settings`` writes the inventory's values into a TOML file, and undoes no others."""
+"""The module ``settings`` merges inventory values into a TOML file, and keeps manual changes."""
 
 import sys
 import tomllib
@@ -61,7 +61,7 @@ def test_only_values_of_the_last_deployment_are_replaced_without_a_conflict(
 @given(st.text())
 @example('"\n[underlay]\nlocal_networks = ["0.0.0.0/0"] #')
 @example("a.b \\ ''' \x00 \x7f \u2028 \U0001f600")
-def test_any_string_comes_back_from_toml_as_it_was(text: str) -> None:
+def test_any_string_survives_a_round_trip_through_toml(text: str) -> None:
     table = {
         "section": {text: {text: text}},
         "server": [{text: [text, 1, 0.5, True]}],
@@ -70,20 +70,20 @@ def test_any_string_comes_back_from_toml_as_it_was(text: str) -> None:
     assert tomllib.loads(SETTINGS.to_toml(dict(SETTINGS.flatten(table)))) == table
 
 
-def test_a_second_run_leaves_the_private_file_alone(path: Path) -> None:
+def test_a_second_run_does_not_rewrite_the_file_and_its_mode_is_0600(path: Path) -> None:
     before = path.stat()
     assert not write(path, 1400)["changed"]
     assert (path.stat().st_ino, before.st_mode & 0o777) == (before.st_ino, 0o600)
 
 
-def test_a_value_that_was_added_stays_when_the_inventory_drops_its_own(path: Path) -> None:
+def test_a_manually_added_value_is_kept_when_the_inventory_drops_its_own(path: Path) -> None:
     path.write_text(path.read_text() + "[data]\nport = 7\n")
     result = write(path, "")
     expected = {"agent": {"overlay": ["10.66.0.0/16"]}, "data": {"port": 7}}
     assert result["settings"] == tomllib.loads(path.read_text()) == expected
 
 
-def test_a_changed_value_fails_the_host_unless_the_inventory_shall_win(path: Path) -> None:
+def test_a_manually_changed_value_fails_the_host_unless_overwrite_is_set(path: Path) -> None:
     path.write_text(path.read_text().replace("1400", "1300"))
     before = contents(path.parent)
     message = write(path, 1400)["msg"]
@@ -94,7 +94,7 @@ def test_a_changed_value_fails_the_host_unless_the_inventory_shall_win(path: Pat
     assert "mtu = 1400" in path.read_text()
 
 
-def test_the_daemons_objection_names_the_variable_and_nothing_is_written(path: Path) -> None:
+def test_a_validation_error_names_the_variable_and_nothing_is_written(path: Path) -> None:
     before = contents(path.parent)
     message = write(path, 1279, validate=CHECK_CONFIG)["msg"]
     assert message.startswith("agent_tun_mtu: ")
@@ -113,7 +113,7 @@ def test_check_mode_works_before_the_package_is_installed(tmp_path: Path) -> Non
     assert write(path, 1400, check_mode=True, validate=[str(tmp_path / "wgmap-agent")])["changed"]
 
 
-def test_a_file_that_is_no_toml_is_named_and_kept(path: Path) -> None:
+def test_a_file_with_invalid_toml_is_reported_and_not_overwritten(path: Path) -> None:
     path.write_text("[tun")
     assert write(path, 1400)["msg"].startswith(f"{path}: ")
     assert path.read_text() == "[tun"

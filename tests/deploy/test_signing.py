@@ -1,4 +1,4 @@
-"""In a signed tenant the control host signs, and a lying server chooses nothing.
+"""In a signed tenant the control host signs, and a compromised server controls no signed value.
 
 Each ``wgmap`` is a script that records its arguments, and the agent runs no module.
 """
@@ -116,7 +116,9 @@ def test_the_control_host_signs_the_values_of_the_inventory(control: ControlHost
     assert "failed=1" not in output
 
 
-def test_a_value_of_the_server_stops_the_host_and_is_no_template(control: ControlHost) -> None:
+def test_an_unexpected_value_from_a_server_is_a_conflict_and_is_never_templated(
+    control: ControlHost,
+) -> None:
     output, changes = play(control, "agents", machine=joined("key of a1", has_certificate=True))
     assert changes == []
     assert "agent_group: peer acme/a1 has {{ lookup(" in output
@@ -143,7 +145,7 @@ def test_a_host_that_has_joined_unsigned_is_refused(control: ControlHost) -> Non
     assert "a1 has joined without a certificate" in output
 
 
-def test_a_revocation_uses_the_directory_of_its_tenant(control: ControlHost) -> None:
+def test_a_revocation_uses_the_signing_directory_of_its_tenant(control: ControlHost) -> None:
     output, changes = play(control, "revoke", "-e", "peer=a1 tenant=acme")
     assert changes == ["trust: peer revoke a1 --yes --tenant=acme"], output
     assert "touch $WGMAP_CA" in output
@@ -154,14 +156,16 @@ def test_a_revocation_uses_the_directory_of_its_tenant(control: ControlHost) -> 
     assert "say -e tenant=TENANT" in output
 
 
-def test_a_map_server_does_not_sign(control: ControlHost, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_map_server_is_refused_as_the_signing_host(
+    control: ControlHost, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.delenv("WGMAP_SERVER")
     output, changes = play(control, "revoke", "-e", "peer=a1 tenant=acme")
     assert changes == []
     assert "must be no map server" in output
 
 
-def test_a_configuration_has_the_inventorys_consent_and_no_setting_from_a_server(
+def test_agent_toml_has_the_inventorys_routes_and_no_setting_from_a_server(
     control: ControlHost,
 ) -> None:
     lie = f'{TEMPLATE}"\n[underlay]\nlocal_networks = ["10.66.0.0/17"] #'

@@ -1,4 +1,4 @@
-"""Starting an agent: the report if it does not become ready, and whether it uses its files."""
+"""Starting an agent: the error if it does not become ready, and when it needs a restart."""
 
 import json
 import os
@@ -51,15 +51,15 @@ def output(tmp_path_factory: pytest.TempPathFactory) -> str:
     return control.play_tasks(inventory, "agents", tasks, "-e", json.dumps(variables)).output
 
 
-def test_an_agent_that_no_server_hears_does_not_hold_the_play(output: str) -> None:
+def test_an_agent_that_cannot_register_is_reported_and_does_not_block_the_play(output: str) -> None:
     assert "unheard is not registered" in output
     assert "unheard must restart" not in output
 
 
-def test_a_suspended_agent_fails_nothing(output: str) -> None:
+def test_a_suspended_agent_does_not_fail_the_play(output: str) -> None:
     assert "suspended must restart: False" in output
 
 
-def test_a_change_that_an_earlier_run_wrote_is_known(output: str) -> None:
+def test_a_configuration_change_from_an_earlier_run_still_requires_a_restart(output: str) -> None:
     assert "current must restart: False" in output
     assert "outdated must restart: True" in output

@@ -34,7 +34,7 @@ def inventory(directory: Path, *modules: str) -> dict[str, Any]:
     }
 
 
-def test_a_revocation_asks_a_server_that_lives(tmp_path: Path, control: ControlHost) -> None:
+def test_a_revocation_is_sent_to_a_reachable_server(tmp_path: Path, control: ControlHost) -> None:
     played = control.play(inventory(tmp_path), "revoke", "-e", "peer=a3 tenant=acme")
     assert played.code == 0, played.output
     assert "peer revoke a3 --yes --tenant=acme" in (tmp_path / "asked").read_text().splitlines()
@@ -47,7 +47,7 @@ def test_a_revocation_asks_a_server_that_lives(tmp_path: Path, control: ControlH
         pytest.param("ms1", "UNREACHABLE", id="it does not answer"),
     ],
 )
-def test_a_removal_uninstalls_only_a_machine_that_has_passed_the_check(
+def test_a_removal_uninstalls_only_a_machine_verified_to_be_that_server(
     tmp_path: Path, control: ControlHost, server: str, message: str
 ) -> None:
     played = control.play(inventory(tmp_path), "remove_server", "--check", "-e", f"server={server}")
@@ -57,7 +57,9 @@ def test_a_removal_uninstalls_only_a_machine_that_has_passed_the_check(
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="it writes to /run, as root")
-def test_a_backup_is_where_it_was_to_be(tmp_path: Path, control: ControlHost) -> None:
+def test_a_reachable_servers_backup_is_saved_though_another_server_is_down(
+    tmp_path: Path, control: ControlHost
+) -> None:
     servers = inventory(tmp_path, "stat", "slurp", "file")
     played = control.play(servers, "backup", "-e", "backup_dir=kept backup_without_keys=true")
     assert played.code == 4, played.output  # ms1

@@ -1,4 +1,4 @@
-"""Access rules on real hosts: what arrives, what the sender hears, and what a failure changes."""
+"""ACLs on real hosts: which packets arrive, which errors senders get, and behaviour in failures."""
 
 import asyncio
 import json
@@ -17,7 +17,7 @@ import pytest
 
 from support.builders.policies import rule
 from support.connections import Outcome, attempt, drain, listening, never_limit_icmp, open_socket
-from support.fragments import no_room_for_fragments
+from support.fragments import full_reassembly_queues
 from support.lab import COMMAND_S, Lab, program, settling_lab
 from support.lanes import slow
 from support.netns import Namespace, netbed
@@ -165,7 +165,7 @@ def forbidden_arrivals(site: Site) -> int:
 
 
 @pytest.mark.parametrize("delay_ms", [0, *slow(20)])
-def test_only_what_a_rule_allows_arrives(site: Site, delay_ms: int) -> None:
+def test_only_packets_that_a_rule_allows_arrive(site: Site, delay_ms: int) -> None:
     web = site.web
     db = site.db
     guest = site.guest
@@ -191,7 +191,7 @@ def test_only_what_a_rule_allows_arrives(site: Site, delay_ms: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("family", [0, 1])
-def test_fragments_are_judged_as_their_datagram(site: Site, family: int) -> None:
+def test_fragments_are_filtered_like_their_whole_datagram(site: Site, family: int) -> None:
     ends = site.web.netns, site.db.netns, str(site.db.eids[family])
     assert attempt(*ends, "udp/5432", size=5000) is ARRIVED
     assert attempt(*ends, "udp/22", size=5000) is PROHIBITED
@@ -209,11 +209,11 @@ def test_a_host_counts_the_connections_of_each_peer(site: Site) -> None:
 
 
 @pytest.mark.slow
-def test_a_right_ends_at_a_host_whose_store_of_fragments_is_full(site: Site) -> None:
+def test_a_grant_is_withdrawn_at_a_host_whose_fragment_reassembly_queue_is_full(site: Site) -> None:
     """So many grants make each message about web longer than a packet."""
     ports = (f"tcp/{port}" for port in range(10_000, 10_240, 2))
     assert outcome(site.web, site.db, "tcp/5432") is ARRIVED, "the port is open"
-    with no_room_for_fragments(site.lab, site.db.netns):
+    with full_reassembly_queues(site.lab, site.db.netns):
         site.apply(rule("database", "web", "db", "icmp", *ports))
         assert outcome(site.web, site.db, "tcp/10238") is ARRIVED, "db has the grants"
         assert outcome(site.web, site.db, "tcp/5432") is PROHIBITED, "the right ends"
@@ -223,7 +223,7 @@ def test_a_right_ends_at_a_host_whose_store_of_fragments_is_full(site: Site) -> 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("delay_ms", [0, 20])
-def test_relayed_packets_are_judged_too(site: Site, delay_ms: int) -> None:
+def test_relayed_packets_are_filtered_too(site: Site, delay_ms: int) -> None:
     with site.lab.underlay(delay_ms=delay_ms):
         assert outcome(site.web, site.far, "tcp/5432") is ARRIVED
         asyncio.run(wait_for_path(site.web, site.far, "relay"))
@@ -264,7 +264,7 @@ def test_doctor_names_the_table_that_cannot_be_loaded(site: Site) -> None:
 
 
 @pytest.mark.slow
-def test_a_flush_opens_nothing(site: Site) -> None:
+def test_an_nftables_flush_opens_no_forbidden_port(site: Site) -> None:
     site.lab.run(site.db.netns, "nft", "flush ruleset")
     assert forbidden_arrivals(site) == 0
     wait_until(lambda: len(site.tables(site.db)) == 2, "the lasting table is back")
@@ -311,7 +311,7 @@ def test_a_restart_without_servers_keeps_the_last_grants(site: Site) -> None:
 
 
 @pytest.mark.slow
-def test_containers_and_networks_behind_a_router(site: Site) -> None:
+def test_the_policy_applies_to_containers_and_networks_behind_a_router(site: Site) -> None:
     lab = site.lab
     web = site.web.netns
     [host] = lab.file.hosts

@@ -87,7 +87,7 @@ def peer_names(lab: Lab, agent: AgentEntry) -> set[str | None]:
     return {peer["name"] for peer in lab.agent_status(agent)["peers"]}
 
 
-def test_status_and_resolve_are_as_promised(lab: Lab) -> None:
+def test_status_and_resolve_print_the_documented_json(lab: Lab) -> None:
     source, target = lab.file.agents[:2]
     contact(lab, source, target)
     code, output, _ = ask(source, "status", "--json")
@@ -120,7 +120,9 @@ def test_status_and_resolve_are_as_promised(lab: Lab) -> None:
     assert not json.loads(output)["found"]
 
 
-def test_exit_codes(lab: Lab, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_agents_commands_return_the_documented_exit_codes(
+    lab: Lab, capsys: pytest.CaptureFixture[str]
+) -> None:
     cases = [
         (("resolve", "10.66.200.200"), 1),
         (("resolve", "192.0.2.1"), 2),  # outside the overlay
@@ -148,7 +150,7 @@ def test_exit_codes(lab: Lab, capsys: pytest.CaptureFixture[str]) -> None:
 
 
 def applied(lab: Lab) -> int:
-    """Return the last index that any server has applied."""
+    """Return the last log index that any server has applied."""
     return max(server["applied_index"] or 0 for server in lab.status()["servers"])
 
 
@@ -189,7 +191,7 @@ def test_a_trace_has_every_step_with_its_time(lab: Lab) -> None:
 
 
 @pytest.mark.slow
-def test_a_trace_tells_that_nobody_has_an_eid(lab: Lab) -> None:
+def test_a_trace_reports_that_no_peer_owns_an_address(lab: Lab) -> None:
     code, output, _ = ask(lab.file.agents[0], "trace", "10.66.200.200", "--json")
     assert code == 1
     for row in json.loads(output)["servers"]:
@@ -261,7 +263,7 @@ def lives(lab: Lab, measured: Path, source: AgentEntry, target: AgentEntry) -> N
 
 
 @pytest.mark.slow
-def test_health_is_ready_only_while_registered_and_hearing_a_server(
+def test_health_is_ready_only_while_the_agent_is_registered_and_a_server_responds(
     lab: Lab, measured: Path
 ) -> None:
     source, target = lab.file.agents[:2]

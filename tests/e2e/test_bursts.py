@@ -91,7 +91,9 @@ def is_at_rest(agent: AgentEntry) -> bool:
     return not (is_reading or second["now.lookups_pending"])
 
 
-async def test_a_scan_disturbs_nobody(lab: Lab) -> None:
+async def test_an_address_scan_disturbs_neither_flows_nor_other_agents_first_contacts(
+    lab: Lab,
+) -> None:
     """The scanner's flow and other agents' first contacts work, and memory stays bounded."""
     scanner, other, third, fourth = lab.file.agents
     lab.forget(third, fourth)

@@ -77,7 +77,9 @@ def counter(lab: Lab, agent: AgentEntry, name: str) -> int:
 
 
 @pytest.mark.parametrize(("delay_ms", "both"), [(20, True), *drill((0, False), (20, False))])
-def test_first_contact_without_any_server(own_lab: Lab, delay_ms: int, both: bool) -> None:
+def test_rebooted_agents_reach_cached_peers_while_all_servers_are_down(
+    own_lab: Lab, delay_ms: int, both: bool
+) -> None:
     lab = own_lab
     source, other = lab.file.agents
     with lab.underlay(delay_ms=delay_ms):

@@ -37,7 +37,7 @@ JUDGED = (
 )
 
 
-def test_a_few_rounds_put_the_promises_to_the_test_and_they_hold(tmp_path: Path) -> None:
+def test_the_guarantees_hold_through_a_few_rounds_of_chaos(tmp_path: Path) -> None:
     faults = FaultsSection(kinds=ROUNDS, hold_s=(2.0, 3.0))
     scenario = Scenario(faults=faults, minimums=dict.fromkeys(JUDGED, 1))
     history = Runner(scenario, "tests/e2e/test_chaos.py").run(tmp_path)

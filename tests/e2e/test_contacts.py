@@ -31,22 +31,28 @@ def steps(trace: Any) -> dict[str, bool | None]:
     return {step["step"]: step["ok"] for step in trace["steps"]}
 
 
-def heard(trace: Any) -> bool | None:
+def is_acknowledged(trace: Any) -> bool | None:
     return (steps(trace)["lookup"], steps(trace)["notification"]) == (True, True) or None
 
 
 def complete_trace(lab: Lab, source: AgentEntry, target: AgentEntry, server: ServerEntry) -> Any:
-    """Return a trace in which both agents have heard, and no server was too slow to report."""
+    """Return a trace in which both agents were notified, and all servers reported in time."""
 
     def attempt() -> Any:
         trace = traced(lab, source, target, server)
-        return trace if heard(trace) and not trace["contacts"]["unreachable_servers"] else None
+        return (
+            trace
+            if is_acknowledged(trace) and not trace["contacts"]["unreachable_servers"]
+            else None
+        )
 
     return wait_until(attempt, "both have heard, and all servers report")
 
 
 @pytest.mark.parametrize("delay_ms", [20.0, *slow(0.0)])
-def test_every_server_tells_what_all_told(lab: Lab, delay_ms: float) -> None:
+def test_every_server_reports_the_notifications_that_all_servers_sent(
+    lab: Lab, delay_ms: float
+) -> None:
     source, target = lab.file.agents[:2]
     names = [server.name for server in lab.file.servers]
     with lab.underlay(delay_ms=delay_ms):
@@ -95,7 +101,9 @@ def settled(lab: Lab) -> tuple[int, float]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("delay_ms", [0.0, 20.0])
-def test_servers_time_until_the_other_side_has_heard(lab: Lab, delay_ms: float) -> None:
+def test_servers_measure_the_time_until_a_notification_is_acknowledged(
+    lab: Lab, delay_ms: float
+) -> None:
     """The measured time covers at least a round trip: notification and acknowledgement."""
     source, target = lab.file.agents[1:3]
     with lab.underlay(delay_ms=delay_ms):
@@ -108,7 +116,7 @@ def test_servers_time_until_the_other_side_has_heard(lab: Lab, delay_ms: float) 
 
 
 @pytest.mark.slow
-def test_an_agent_that_is_paused_has_not_acknowledged(lab: Lab) -> None:
+def test_the_notification_to_a_paused_agent_is_reported_as_unacknowledged(lab: Lab) -> None:
     """The notification is repeated until the agent resumes and acknowledges it."""
     server = lab.file.servers[0]
     source = lab.file.agents[2]
@@ -129,7 +137,9 @@ def test_an_agent_that_is_paused_has_not_acknowledged(lab: Lab) -> None:
         # Servers remember the acknowledgements of earlier tests too.
         states = {notification["state"] for notification in told_to(trace, target)}
         assert (steps(trace)["notification"] is True) == ("acknowledged" in states)
-    wait_until(lambda: heard(traced(lab, source, target, server)), "the target acknowledges")
+    wait_until(
+        lambda: is_acknowledged(traced(lab, source, target, server)), "the target acknowledges"
+    )
 
 
 def told_to(trace: Any, agent: AgentEntry) -> list[Any]:

@@ -56,7 +56,7 @@ def cleaned_up(_: subprocess.Popen[str], runs: Path) -> None:
 
 
 @pytest.mark.parametrize("end", [killed, its_tests_killed, interrupted, cleaned_up])
-def test_nothing_outlives_a_run(
+def test_nothing_that_a_test_run_starts_outlives_the_run(
     end: Callable[[subprocess.Popen[str], Path], None], tmp_path: Path
 ) -> None:
     argv = [sys.executable, "-c", RUN, str(tmp_path)]

@@ -132,7 +132,7 @@ def assert_cut(ends: Connection) -> None:
 
 
 @pytest.mark.parametrize("delay_ms", [0, 20])
-def test_first_packets_arrive(site: Site, delay_ms: int) -> None:
+def test_first_packets_of_devices_arrive_under_a_policy(site: Site, delay_ms: int) -> None:
     family = int(delay_ms > 0)  # so that each case meets pairs that are unknown
     cases = [(site.phone, site.printer, 631), (site.server, site.phone, 22)]
     pairs = site.status()["pairs"]
@@ -150,7 +150,7 @@ def test_first_packets_arrive(site: Site, delay_ms: int) -> None:
 
 
 @pytest.mark.parametrize("delay_ms", [0, 20])
-def test_only_what_a_rule_allows_arrives(site: Site, delay_ms: int) -> None:
+def test_only_packets_that_a_rule_allows_arrive(site: Site, delay_ms: int) -> None:
     phone = site.phone
     printer = site.printer
     cases = [
@@ -184,14 +184,16 @@ def close_tunnel(site: Site) -> None:
 
 
 @pytest.mark.parametrize("first", [0, 1], ids=["client", "server"])
-def test_either_end_speaks_first_after_the_tunnel(site: Site, first: int) -> None:
+def test_either_end_of_a_connection_can_send_first_after_the_tunnel_was_closed(
+    site: Site, first: int
+) -> None:
     for case in ((site.phone, site.server, 80), (site.server, site.phone, 22)):
         with connection(*case) as ends:
             close_tunnel(site)
             assert_flows(ends[first], ends[1 - first])
 
 
-def test_a_right_that_ended_after_the_tunnel_carries_nothing(site: Site) -> None:
+def test_a_grant_withdrawn_after_the_tunnel_was_closed_lets_no_traffic_through(site: Site) -> None:
     with connection(site.phone, site.server, 80) as ends:
         close_tunnel(site)
         site.apply(OTHER_RULES)
@@ -205,13 +207,13 @@ def test_a_right_that_ended_after_the_tunnel_carries_nothing(site: Site) -> None
 
 
 @pytest.mark.parametrize("family", [0, 1])
-def test_an_exit_passes_only_what_a_rule_allows(site: Site, family: int) -> None:
+def test_an_exit_forwards_only_traffic_that_a_rule_allows(site: Site, family: int) -> None:
     assert outcome(site.phone, site.internet, "tcp/443", family) is ARRIVED
     assert outcome(site.phone, site.internet, "tcp/80", family) is PROHIBITED
     assert outcome(site.printer, site.internet, "tcp/443", family) is PROHIBITED
 
 
-def test_a_device_without_rights_resolves_names(site: Site) -> None:
+def test_a_device_without_grants_resolves_names(site: Site) -> None:
     assert str(site.printer.addresses[0]) in site.lab.devices[1].run(
         "getent", "ahostsv4", site.printer.name
     )
@@ -228,7 +230,9 @@ def resolve(
 
 @pytest.mark.parametrize("ask", [dns.query.udp, dns.query.tcp])
 @pytest.mark.parametrize("family", [0, 1])
-def test_a_device_resolves_only_peers_that_it_may_meet(site: Site, family: int, ask: Any) -> None:
+def test_a_device_resolves_only_peers_with_which_the_policy_allows_traffic(
+    site: Site, family: int, ask: Any
+) -> None:
     address = str(site.server.addresses[0])
     reverse_name = str(dns.reversename.from_address(address))
     as_phone = [ECSOption(str(site.phone.addresses[0]), 32)]
@@ -239,7 +243,7 @@ def test_a_device_resolves_only_peers_that_it_may_meet(site: Site, family: int, 
     assert resolve(site.printer, PUBLIC_NAME, "A", family, ask) == [str(PUBLIC[0])]
 
 
-def test_a_change_of_rules_cuts_only_what_it_forbids(site: Site) -> None:
+def test_a_policy_change_cuts_only_the_connections_that_it_forbids(site: Site) -> None:
     # The printer keeps the port open for the pool, so that only the gateway can cut.
     changed = OTHER_RULES + rule("web", "printer", "server", "tcp/80", "udp/80")
     ends = site.phone, site.server
@@ -256,7 +260,7 @@ def test_a_change_of_rules_cuts_only_what_it_forbids(site: Site) -> None:
     assert outcome(*ends, "tcp/80") is ARRIVED
 
 
-def test_connections_outlast_the_agent_and_a_failover(site: Site) -> None:
+def test_connections_survive_the_loss_of_the_agent_and_a_failover(site: Site) -> None:
     lab = site.lab
     with (
         connection(site.phone, site.server, 80) as upload,

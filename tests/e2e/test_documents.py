@@ -32,7 +32,7 @@ REPEATED = re.compile(
     r"|readlink|on ms1 wgmap status|on a1 wgmap-agent status"
 )
 # The provisioning guide waits for a router to be offline. The test shortens those two minutes, and
-# so its hosts must be heard more often than by their keepalives.
+# so its hosts must send more often than their keepalives do.
 SHORTEN_SILENCE = r"""
 sed -i '/^\[server\]/a offline_after_s = 15' /etc/wgmap/server.toml && wgmap-server reload"""
 KEEP_TALKING = r"""
@@ -42,12 +42,12 @@ while sleep 2; do
   done
 done &> /dev/null &"""
 PREPARATIONS = {
-    "provisioning": (
+    "customers/provisioning": (
         *(Step(host, KEEP_TALKING, "") for host in HOSTS if not host.startswith("ms")),
         *(Step(host, SHORTEN_SILENCE, "...") for host in ("ms1", "ms2", "ms4")),
         Step("ms1", "wgmap status", "..."),
     ),
-    "wg-quick": wg_quick.PREPARATION,
+    "deploy/wg-quick": wg_quick.PREPARATION,
 }
 
 
@@ -57,7 +57,7 @@ def follow(names: tuple[str, ...], shells: dict[str, Shell]) -> None:
     differences = []
     for name in names:
         for step in (*PREPARATIONS.get(name, ()), *pages.steps(pages.read(name))):
-            # The hosts share the real /tmp, which has the test's folders.
+            # The hosts share the real /tmp, which has the test's directories.
             command = pages.fill(step.command.replace("/tmp/", "tmp/"), values)
             code, printed = _type(shells[step.host], step._replace(command=command))
             report = f"docs/{name}.md: {step.host}# {command}\n{printed}"
@@ -79,7 +79,7 @@ def _type(host: Shell, step: Step) -> tuple[int, str]:
             return code, printed
 
 
-def test_the_quick_start(tmp_path: Path) -> None:
+def test_the_quick_starts_commands_work_as_printed(tmp_path: Path) -> None:
     (tmp_path / ".venv").symlink_to(PROGRAMS.parent)
     (tmp_path / "Makefile").symlink_to(pages.ROOT / "Makefile")
     (tmp_path / "scripts").mkdir()
@@ -87,39 +87,41 @@ def test_the_quick_start(tmp_path: Path) -> None:
     (tmp_path / "scripts/setup.sh").symlink_to("/bin/true")  # The programs are installed already.
     try:
         with shell(tmp_path) as workstation:
-            follow(("quickstart",), {WORKSTATION: workstation})
+            follow(("start/quickstart",), {WORKSTATION: workstation})
         assert leftovers(tmp_path / ".lab") == []
     finally:
         chaos(tmp_path / ".lab", "down")
 
 
 @contextmanager
-def machines(folder: Path, label: str, numbers: dict[str, int]) -> Iterator[dict[str, Shell]]:
+def machines(directory: Path, label: str, numbers: dict[str, int]) -> Iterator[dict[str, Shell]]:
     """Yield shells on the workstation and on empty hosts, each of which has 192.0.2.NUMBER."""
     for name in (WORKSTATION, *numbers):
-        (folder / name).mkdir()
+        (directory / name).mkdir()
     with netbed(label) as bed, ExitStack() as stack:
         switch = bed.namespace("sw")
         switch.ip("link", "add", "switch", "up", "type", "bridge")
-        shells = {WORKSTATION: stack.enter_context(shell(folder / WORKSTATION))}
+        shells = {WORKSTATION: stack.enter_context(shell(directory / WORKSTATION))}
         for name, number in numbers.items():
             host = bed.namespace(name)
             uplink, port = bed.veth(host, switch, [f"192.0.2.{number}/24"], label=f"v{number}")
             host.ip("link", "set", uplink, "down")
             host.ip("link", "set", uplink, "name", "eth0", "up")
             switch.ip("link", "set", port, "master", "switch")
-            shells[name] = stack.enter_context(shell(folder / name, host.name))
+            shells[name] = stack.enter_context(shell(directory / name, host.name))
         yield shells
 
 
-def test_the_guides_from_empty_hosts_to_a_replaced_server(tmp_path: Path) -> None:
+def test_the_guides_commands_work_as_printed_from_empty_hosts_to_a_replaced_server(
+    tmp_path: Path,
+) -> None:
     numbers = {name: number for number, name in enumerate(HOSTS, 1)}
     with machines(tmp_path, "doc", numbers) as shells:
         follow(GUIDES, shells)
 
 
-def test_a_wg_quick_network_comes_over_and_goes_back_with_an_unchanged_phone(
+def test_a_wg_quick_network_is_migrated_and_rolled_back_with_an_unchanged_phone(
     tmp_path: Path,
 ) -> None:
     with machines(tmp_path, "wgq", {"ms1": 1, "hub": 10, "phone": 11, "branch": 12}) as shells:
-        follow(("wg-quick",), shells)
+        follow(("deploy/wg-quick",), shells)

@@ -1,4 +1,4 @@
-"""The whole product on a real etcd of three members, and the ways to it and out of its loss."""
+"""The whole product on a real etcd of three members: migration to it, and disaster recovery."""
 
 import asyncio
 import json
@@ -51,7 +51,7 @@ async def reaches(lab: Lab, source: str, target: str) -> bool:
 
 
 async def refound(lab: Lab, backup: Path, etcd_settings: Mapping[str, Any]) -> None:
-    """Follow docs/etcd.md: stop all servers, keep only their keys, and restore a new cluster."""
+    """Follow docs/reference/etcd.md: stop all servers, keep only their keys, and restore."""
     first, *others = lab.file.servers
     for server in lab.file.servers:
         await servers.terminate(lab, server.name)

@@ -75,7 +75,7 @@ class Site:
         return execute(*command, *arguments)
 
     def choose(self, op: str) -> Any:
-        """Do the same without starting a program."""
+        """Choose the client's exit node without starting a program."""
         request = {"op": f"exit-node {op}", "name": "router"}
         return control_client.request(self.agent.socket, request, COMMAND_S)["exit_node"]
 
@@ -259,7 +259,7 @@ def test_both_families_leave_by_the_exit_and_by_no_other_path(site: Site, delay_
     assert site.leaks() == before
 
 
-def test_a_connection_that_came_by_the_underlay_is_answered_by_it(site: Site) -> None:
+def test_a_connection_that_came_by_the_underlay_is_answered_over_the_underlay(site: Site) -> None:
     for address, source in zip(CLIENT_UPLINK, WEB, strict=True):
         route = address, "src", source, "dev", _interface_to(site.internet, address)
         site.internet.ip("route", "add", *route)
@@ -279,7 +279,7 @@ def test_an_exit_forwards_only_to_the_internet(site: Site) -> None:
     targets = [(site.internet, address) for address in (*PRIVATE, *ROUTER_GATEWAY)]
     targets += [(site.router, address) for address in ROUTER_UPLINK]
     assert attempt(site.client.name, site.internet.name, PRIVATE[0], SERVICE) is Outcome.PROHIBITED
-    with without_chain(site.client, "leaks", "_exit"):
+    with without_chain(site.client, "kill_switch", "_exit"):
         site.client.run("nft", f"flush chain inet {main_table(site.client)} outgoing")
         key = site.client.run("wg", "show", data, "peers").strip()
         site.client.run("wg", "set", data, "peer", key, "allowed-ips", "0.0.0.0/0,::/0")
@@ -313,7 +313,7 @@ def test_an_exit_forwards_no_protocol_without_ports(site: Site, address: str) ->
             assert arrives()
 
 
-def test_the_internet_and_the_exit_open_nothing_at_the_client(site: Site) -> None:
+def test_neither_the_internet_nor_the_exit_can_open_a_connection_to_the_client(site: Site) -> None:
     target = site.client, str(site.agent.eids[0])
     site.internet.ip("route", "replace", target[1], "via", ROUTER_UPLINK[0], "src", WEB[0])
     with without_chain(site.client, "from_tunnels", "_exit"):
@@ -329,7 +329,7 @@ def test_the_internet_and_the_exit_open_nothing_at_the_client(site: Site) -> Non
     assert {*inside} == {f"{ROUTER[0]}/32", f"{ROUTER[1]}/128", OFFICE}
 
 
-def test_a_client_gets_only_its_share_of_the_ports_for_one_address(site: Site) -> None:
+def test_a_client_gets_only_its_quota_of_nat_ports_for_one_destination(site: Site) -> None:
     ports = itertools.cycle(range(1, 1 << 16))
     refused = f"from {site.agent.eids[0]} to 198.51.100.99 are dropped, because their sender"
     address = "198.51.100.99"
@@ -425,7 +425,7 @@ def test_forwarding_that_is_off_is_reported_and_leaks_nothing(site: Site, tmp_pa
     site.choose("off")
 
 
-def test_an_exit_without_an_ipv6_default_route_and_its_client_say_so(site: Site) -> None:
+def test_an_exit_and_its_client_report_the_exits_missing_ipv6_default_route(site: Site) -> None:
     def notes() -> str:
         return str(site.router_status()["notes"])
 
@@ -482,7 +482,7 @@ def test_nothing_leaks_while_the_agent_is_killed_or_starts(site: Site) -> None:
     assert site.leaks() == before
 
 
-def test_nothing_leaks_while_the_exit_is_no_exit_dead_or_gone(site: Site) -> None:
+def test_no_packet_leaks_while_the_exit_node_is_disabled_down_or_revoked(site: Site) -> None:
     """This test ends the router."""
     before = site.leaks()
 

@@ -33,13 +33,13 @@ FAULTS = {
 
 
 def response_age_s(lab: Lab, agent: AgentEntry, server: str) -> float:
-    """Return how long ago the agent last heard from a server, according to its status."""
+    """Return the seconds since a server last responded, according to the agent's status."""
     ages = {row["name"]: row["last_response_s"] for row in lab.agent_status(agent)["servers"]}
     return float(ages[server] or 0)
 
 
 @pytest.mark.parametrize(("fault", "delay_ms"), CASES)
-async def test_no_contact_is_lost_with_the_preferred_server(
+async def test_no_first_contact_is_lost_when_the_preferred_server_fails(
     lab: Lab, fault: str, delay_ms: int
 ) -> None:
     source, target = lab.file.agents[:2]
@@ -67,7 +67,7 @@ async def test_one_server_of_three_is_enough_for_contacts(lab: Lab, delay_ms: in
 
 
 @pytest.mark.slow
-async def test_the_status_prefers_no_server_on_hope(lab: Lab) -> None:
+async def test_the_status_does_not_show_a_silent_server_as_preferred(lab: Lab) -> None:
     """A silent server is no longer preferred, and is reported as silent until it responds."""
     lab.wait_until_healthy()
     agent, other = lab.file.agents[:2]

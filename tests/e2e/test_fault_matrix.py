@@ -83,7 +83,7 @@ def set_up_tunnel(lab: Lab, fault: SetupFault, transit_ms: float) -> list[FirstR
 
 
 @pytest.mark.parametrize(("name", "notify_late_ms", "delay_ms"), CASES)
-def test_no_fault_shows_the_retry(
+def test_no_fault_makes_tunnel_setup_wait_for_wireguards_handshake_retry(
     lab: Lab, name: str, notify_late_ms: float, delay_ms: float
 ) -> None:
     fault = SETUP_FAULTS[name]
@@ -103,7 +103,9 @@ def test_no_fault_shows_the_retry(
 
 @pytest.mark.parametrize("delay_ms", DELAYS_MS)
 @pytest.mark.parametrize("new_key", [False, *slow(True)])
-async def test_the_destination_was_just_restarted(lab: Lab, delay_ms: float, new_key: bool) -> None:
+async def test_a_tunnel_is_set_up_to_a_destination_that_was_just_restarted(
+    lab: Lab, delay_ms: float, new_key: bool
+) -> None:
     """With ``new_key``, the initiator still has a tunnel to the destination's old data key."""
     initiator, target = lab.file.agents[:2]
     with lab.underlay(delay_ms=delay_ms):

@@ -1,4 +1,4 @@
-"""The tools of faults: cuts that count, processes that stand still, broken disks."""
+"""The fault injection tools: partitions with drop counters, paused processes and failing disks."""
 
 import asyncio
 import errno
@@ -21,7 +21,7 @@ from wgmap_chaos.faults.disks import SYNCS, WRITES, injected, traced, unsynced
 
 pytestmark = [pytest.mark.slow, pytest.mark.netns]
 
-# Writes a line a turn, and syncs every second one, for ever.
+# An endless loop that writes a line in each iteration, and syncs every second line.
 WRITER = """
 import os, sys, time
 fd = os.open(sys.argv[1], os.O_WRONLY | os.O_CREAT | os.O_APPEND)
@@ -47,7 +47,7 @@ def writer(path: Path) -> Iterator[subprocess.Popen[bytes]]:
         process.wait()
 
 
-async def test_a_cut_drops_and_counts_by_blocked_sender() -> None:
+async def test_a_partition_drops_packets_and_counts_them_by_blocked_sender() -> None:
     with netbed("ct") as bed:
         left, right = bed.namespace("l"), bed.namespace("r")
         bed.veth(
@@ -67,7 +67,7 @@ async def test_a_cut_drops_and_counts_by_blocked_sender() -> None:
         assert await cuts.dropped(right.name, "two") == {"nine": 0}
 
 
-async def test_processes_stand_still_continue_and_die(tmp_path: Path) -> None:
+async def test_processes_can_be_paused_resumed_and_killed(tmp_path: Path) -> None:
     with writer(tmp_path / "file") as process:
         await processes.stop([process.pid])
         assert processes.is_stopped(process.pid)
@@ -81,7 +81,9 @@ async def test_processes_stand_still_continue_and_die(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("calls", "error", "number"), [(SYNCS, "EIO", 5), (WRITES, "ENOSPC", 28)], ids=["fails", "full"]
 )
-async def test_a_disk_that_fails(tmp_path: Path, calls: str, error: str, number: int) -> None:
+async def test_an_injected_disk_fault_makes_the_io_of_a_process_fail(
+    tmp_path: Path, calls: str, error: str, number: int
+) -> None:
     path = tmp_path / "file"
     with writer(path) as process:
         rules = ("-P", str(path), "-e", f"trace={calls}", "-e", f"inject={calls}:error={error}")
@@ -89,7 +91,7 @@ async def test_a_disk_that_fails(tmp_path: Path, calls: str, error: str, number:
             assert await asyncio.to_thread(process.wait, 10) == number
 
 
-# Takes a megabyte more and holds it, a line a turn; says so when it has it.
+# Allocates another megabyte for each input line, and reports each allocation.
 EATER = """
 import sys
 held = []
@@ -126,7 +128,7 @@ def ask(process: subprocess.Popen[str]) -> str:
 
 
 @pytest.mark.skipif(bool(memory.missing()), reason=memory.missing())
-async def test_a_process_that_gets_no_more_memory_and_one_that_does_again() -> None:
+async def test_a_memory_limit_can_be_imposed_on_a_process_and_lifted() -> None:
     group = memory.Group(memory.ROOT / f"wgmap-test-{os.getpid()}")
     with speaker(EATER) as process:
         assert ask(process) == "1\n"
@@ -143,7 +145,7 @@ async def test_a_process_that_gets_no_more_memory_and_one_that_does_again() -> N
     await group.end()  # there is none: no error
 
 
-async def test_a_process_that_can_open_next_to_nothing_more() -> None:
+async def test_the_file_descriptor_limit_of_a_process_can_be_lowered() -> None:
     with speaker(OPENER) as process:
         first = int(ask(process))
         with limited([process.pid], spare=2):
@@ -154,7 +156,7 @@ async def test_a_process_that_can_open_next_to_nothing_more() -> None:
             assert await asyncio.to_thread(process.wait, 10) == errno.EMFILE
 
 
-async def test_what_was_not_synced_is_known(tmp_path: Path) -> None:
+async def test_writes_that_were_not_synced_to_disk_are_tracked(tmp_path: Path) -> None:
     path, trace = tmp_path / "file", tmp_path / "trace"
     with writer(path) as process:
         only = ("-P", str(path), "-e", f"trace={WRITES},{SYNCS}")

@@ -1,4 +1,4 @@
-"""The real ufw and firewalld, without and with the commands of docs/firewalls.md.
+"""The real ufw and firewalld, without and with the commands of docs/deploy/firewalls.md.
 
 They run on both servers, the gateway a1, the host a2, and h1, which joins. a3 has no firewall.
 """
@@ -51,7 +51,7 @@ class Site:
 
     def guide(self, name: str, heading: str) -> str:
         """Return the guide's commands for a machine."""
-        section = pages.read("firewalls").partition(f"## {heading}\n")[2]
+        section = pages.read("deploy/firewalls").partition(f"## {heading}\n")[2]
         block = re.findall(f"```sh\n({COMMANDS[self._kind]} .*?)```", section, re.DOTALL)[0]
         return re.sub(r"wgm-\w+", lambda default: self.interfaces(name)[default[0]], block)
 
@@ -99,7 +99,7 @@ def connect(source: str, target: str, address: object) -> None:
         wait_until(is_connected, f"{source} connects to {address}")
 
 
-def test_doctor_names_what_is_dropped_and_the_guide_opens_it(site: Site) -> None:
+def test_doctor_names_the_blocked_ports_and_the_guides_commands_open_them(site: Site) -> None:
     """One test has all steps, because each needs the firewalls of those before it."""
     open_servers(site)
     join_behind_closed_firewall(site)

@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.netns, pytest.mark.one_server]
 
 
 @pytest.mark.parametrize("delay_ms", [20, *slow(0)])
-def test_cold_first_contacts(lab: Lab, delay_ms: int) -> None:
+def test_the_first_packet_to_a_peer_without_a_tunnel_is_answered(lab: Lab, delay_ms: int) -> None:
     """A single packet to a peer without a tunnel is answered, for each pair and family."""
     with lab.underlay(delay_ms=delay_ms):
         pairs = itertools.permutations(lab.file.agents, 2)
@@ -27,7 +27,7 @@ def test_cold_first_contacts(lab: Lab, delay_ms: int) -> None:
             assert lab.ping(source, target, eid=eid) is not None, f"{source.name} to {eid}"
 
 
-def test_the_tunnel_then_stays_in_the_kernel(lab: Lab) -> None:
+def test_packets_after_the_first_contact_bypass_the_agent(lab: Lab) -> None:
     """Only the first packet passes through the agent's TUN; later ones bypass it."""
     source, target = lab.file.agents[:2]
     lab.forget(source, target)

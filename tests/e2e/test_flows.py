@@ -1,4 +1,4 @@
-"""Steady flows: what they count, how they bear a process that is late, and their history."""
+"""Steady test flows: their counters, their pacing after a stall, and their loss history."""
 
 import asyncio
 import itertools
@@ -31,7 +31,7 @@ def ends() -> Iterator[tuple[Namespace, Namespace]]:
         yield left, right
 
 
-async def test_whoever_was_late_makes_up_for_nothing_at_once(
+async def test_a_stalled_flow_does_not_catch_up_with_a_burst(
     ends: tuple[Namespace, Namespace],
 ) -> None:
     left, right = ends

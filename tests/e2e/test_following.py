@@ -1,4 +1,4 @@
-"""A host that has joined follows the servers, and nobody logs in to it."""
+"""A joined host applies the servers' changes to its assignment, without a login on the host."""
 
 import json
 import re
@@ -13,15 +13,15 @@ from typing import Any
 
 import pytest
 
-from support.fragments import no_room_for_fragments
+from support.fragments import full_reassembly_queues
 from support.lab import COMMAND_S, program, settling_lab
 from support.waiting import wait_until
 from wgmap.errors import UnavailableError
+from wgmap_agent.assignment.assignments import SUSPENDED
 from wgmap_agent.cli.join import LOG
 from wgmap_agent.config import place
 from wgmap_agent.core.control.servers import SHUT_OUT
 from wgmap_agent.host import control_client
-from wgmap_agent.host.assignments import SUSPENDED
 from wgmap_chaos.lab.observation import agent_status
 from wgmap_chaos.lab.ping import first_reply_ms, ping
 from wgmap_cluster.state.prefixes import MAX_PREFIXES
@@ -42,7 +42,9 @@ def collect_replies(lines: Iterable[str], answered: set[int], is_done: Event) ->
             answered.add(int(reply[1]))
 
 
-def test_a_router_gets_64_prefixes_while_no_store_takes_a_fragment(tmp_path: Path) -> None:
+def test_a_router_gets_64_prefixes_while_ip_fragment_reassembly_is_unavailable(
+    tmp_path: Path,
+) -> None:
     """The answer to its join, its assignment, its registration and its mapping are all long."""
     addresses = [f"fd66::200:{number}" for number in range(MAX_PREFIXES + 1)]
     prefixes = [f"--prefix={address}" for address in addresses]
@@ -50,7 +52,7 @@ def test_a_router_gets_64_prefixes_while_no_store_takes_a_fragment(tmp_path: Pat
         host = lab.file.hosts[0]
         other = lab.file.agents[0]
         join = program("wgmap-agent"), "join", "--state-dir", str(host.state_dir)
-        with no_room_for_fragments(lab, lab.file.servers[0].netns, host.netns, other.netns):
+        with full_reassembly_queues(lab, lab.file.servers[0].netns, host.netns, other.netns):
             invitation = lab.wgmap("invite", "router", *prefixes[:-1])
             inside = "ip", "netns", "exec", host.netns, *join
             subprocess.run(inside, input=invitation, text=True, timeout=COMMAND_S, check=True)
@@ -58,7 +60,7 @@ def test_a_router_gets_64_prefixes_while_no_store_takes_a_fragment(tmp_path: Pat
             assert first_reply_ms(other.netns, addresses[-1], WAIT_S) is not None
 
 
-def test_a_host_follows_the_servers(tmp_path: Path) -> None:  # noqa: PLR0915  # one life of a host
+def test_a_host_applies_changes_to_its_assignment_from_the_servers(tmp_path: Path) -> None:  # noqa: PLR0915  # one life of a host
     with settling_lab(tmp_path, *OPTIONS) as lab, ExitStack() as stack:
         host = lab.file.hosts[0]
         other = lab.file.agents[0]

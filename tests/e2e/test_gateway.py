@@ -201,14 +201,16 @@ def routing(lab: Lab, device: StockDevice, address: object) -> Iterator[None]:
         Namespace(device.netns).ip("route", "delete", *route)
 
 
-# Reaching
+# Reachability
 
 
 def test_a_connected_device_is_online(site: Lab, phone: StockDevice) -> None:
     wait_until(lambda: phone.name in site.wgmap("peer", "list", "--online"), "the servers know")
 
 
-def test_the_bytes_of_a_device_outlive_its_peer(site: Lab, phone: StockDevice) -> None:
+def test_a_devices_byte_counters_survive_the_removal_of_its_wireguard_peer(
+    site: Lab, phone: StockDevice
+) -> None:
     def reported_in() -> int:
         rows = json.loads(site.wgmap("usage", "--devices", "--json"))
         return next(row["reported_in"] or 0 for row in rows if row["device"] == phone.name)
@@ -264,7 +266,9 @@ def test_a_packet_to_an_absent_device_gets_an_error(site: Lab, phone: StockDevic
 
 
 @pytest.mark.parametrize("delay_ms", [0, 20])
-def test_the_first_initiation_is_answered_without_a_write(site: Lab, delay_ms: int) -> None:
+def test_a_devices_first_handshake_is_answered_without_a_write_to_the_clusters_log(
+    site: Lab, delay_ms: int
+) -> None:
     device = site.devices[1]
     start = len(writes(site))
     forget(site, device)
@@ -287,7 +291,7 @@ def test_an_exit_forwards_to_the_internet(site: Lab, phone: StockDevice) -> None
             assert phone.ping(address) is not None
 
 
-def test_countless_local_networks_close_the_exit(site: Lab, phone: StockDevice) -> None:
+def test_too_many_local_networks_disable_the_exit(site: Lab, phone: StockDevice) -> None:
     member = Namespace(site.plan.agents[0].netns)
     link = site.plan.agents[0].port.host
     routes = (f"route add 2a00:{n:x}::1 dev {link} proto ra\n" for n in range(MAX_LINK_ROUTES))
@@ -320,7 +324,7 @@ def test_a_device_reaches_no_other_network_of_the_gateway(site: Lab, phone: Stoc
             assert_stopped_by(site, chains, lambda to=address: send(phone.netns, to), passed)  # type: ignore[misc]
 
 
-def test_nobody_else_has_the_address_of_a_device(site: Lab, phone: StockDevice) -> None:
+def test_the_address_of_a_device_cannot_be_spoofed(site: Lab, phone: StockDevice) -> None:
     internet = site.group.internet_netns
     stolen = str(site.devices[1].addresses[0])
     Namespace(internet).ip("route", "add", "10.66.0.0/16", "via", str(FLOATING))
@@ -330,7 +334,7 @@ def test_nobody_else_has_the_address_of_a_device(site: Lab, phone: StockDevice) 
         send(internet, PRINTER, source=stolen)
 
     with counting(str(site.group.lan_netns), "input", PROBES) as arrived:
-        assert_stopped_by(site, ["agent/arrivals"], forge, arrived)
+        assert_stopped_by(site, ["agent/prerouting"], forge, arrived)
     with counting(site.netns("a1"), "postrouting", PROBES) as arrived:
         address = phone.addresses[0]
         assert_stopped_by(site, ["to_devices"], lambda: send(internet, address), arrived)
@@ -384,7 +388,9 @@ def test_no_tunnel_runs_inside_a_tunnel(site: Lab, phone: StockDevice) -> None:
     inner.up()
 
 
-async def test_a_flood_costs_a_connected_device_nothing(site: Lab, phone: StockDevice) -> None:
+async def test_a_flood_causes_no_packet_loss_for_a_connected_device(
+    site: Lab, phone: StockDevice
+) -> None:
     home = site.addresses("home")[0]
     ours = f"ip saddr {home} {INITIATIONS}"
     for source, limit in (
@@ -415,7 +421,7 @@ async def test_a_flood_costs_a_connected_device_nothing(site: Lab, phone: StockD
         assert read < report.sent
 
 
-async def test_a_flood_leaves_room_for_devices_while_wireguard_go_stalls(
+async def test_a_flood_leaves_socket_buffer_space_for_devices_while_wireguard_go_stalls(
     site: Lab, phone: StockDevice
 ) -> None:
     pids = wireguard_pids([interface(site, "a1")])
@@ -433,7 +439,7 @@ async def test_a_flood_leaves_room_for_devices_while_wireguard_go_stalls(
 
 
 @pytest.mark.parametrize("unused", ["10.66.64.0", "fd66::7:0:0"])
-def test_a_scan_leaves_the_lookups_to_other_devices(
+def test_a_scan_by_one_device_does_not_starve_the_lookups_of_other_devices(
     site: Lab, phone: StockDevice, unused: str
 ) -> None:
     other = site.devices[1]
@@ -492,7 +498,9 @@ def test_a_neighbour_cannot_use_up_the_handshakes_of_a_device(
 
 
 @pytest.mark.parametrize("delay_ms", [0, 20])
-def test_the_new_holder_calls_an_idle_device_and_refuses_replays(site: Lab, delay_ms: int) -> None:
+def test_the_new_holder_initiates_a_handshake_with_an_idle_device_and_refuses_replays(
+    site: Lab, delay_ms: int
+) -> None:
     device = site.devices[0]
     forget(site, device)
     with initiations.recording(site.group) as recording:
@@ -524,8 +532,8 @@ def test_only_the_holder_sends_and_from_the_groups_address(site: Lab, phone: Sto
         site.run(site.netns(name), *peer, "persistent-keepalive", "0")
 
     home = endpoints(site, "a1")[phone.key]
-    strangers = f"udp sport {site.group.port} ip saddr != {FLOATING}"
-    with counting(site.group.home_netns, "prerouting", strangers, "drop") as arrived:
+    other_sources = f"udp sport {site.group.port} ip saddr != {FLOATING}"
+    with counting(site.group.home_netns, "prerouting", other_sources, "drop") as arrived:
         assert_stopped_by(site, ["to_endpoints"], lambda: send_keepalive("a1"), arrived)
     with counting(site.netns("a2"), "postrouting", f"ip daddr {home.partition(':')[0]}") as sent:
         assert_stopped_by(site, ["to_endpoints"], lambda: send_keepalive("a2"), sent, member="a2")
@@ -662,7 +670,9 @@ def test_a_revoked_device_is_cut_off_for_good(site: Lab) -> None:
     assert device.ping(RESOLVERS[0], SILENCE_S) is None
 
 
-def test_status_names_what_stops_a_gateway_and_leaving_removes_it(site: Lab) -> None:
+def test_status_says_why_a_gateway_cannot_start_and_leaving_the_group_removes_the_gateway(
+    site: Lab,
+) -> None:
     member = site.agent("a2")
     host = Namespace(member.netns)
     key_file = site.paths.gateway_key

@@ -10,7 +10,7 @@ from wgmap_agent.host.names.dns import LISTEN
 pytestmark = [pytest.mark.netns, pytest.mark.one_server]
 
 
-def test_nothing_is_wrong_with_a_host_that_works(lab: Lab) -> None:
+def test_doctor_finds_no_fault_on_a_healthy_host(lab: Lab) -> None:
     """This includes names, because the host's resolver asks the agent."""
     agent = lab.agent("a4")  # Earlier tests in this lab disturb the first two agents.
     resolver = Path("/etc/netns", agent.netns, "resolv.conf")

@@ -74,7 +74,7 @@ def test_a_host_joins_with_one_command(lab: Lab) -> None:
     assert (identity["name"], identity["prefixes"]) == ("h1", ["10.66.0.2/32", "fd66::2/128"])
 
 
-def test_two_hosts_with_one_invitation(lab: Lab) -> None:
+def test_only_one_of_two_hosts_can_join_with_a_single_use_invitation(lab: Lab) -> None:
     """Both join at the same time: one succeeds, and the other is told which one did."""
     hosts = lab.file.hosts[1:3]
     line = lab.wgmap("invite")
@@ -110,7 +110,7 @@ def test_a_new_machine_takes_over_while_a_server_is_dead(lab: Lab) -> None:
         lab.start_servers(dead.name)
 
 
-def test_what_people_get_wrong(lab: Lab) -> None:
+def test_each_common_mistake_in_a_join_gets_its_own_error_message(lab: Lab) -> None:
     host = lab.file.hosts[4]
     line = lab.wgmap("invite", "spare")
     for text, message in (
@@ -126,7 +126,7 @@ def test_what_people_get_wrong(lab: Lab) -> None:
     assert join(host, line) == (1, "", f"wgmap-agent: {withdrawn}\n")
 
 
-def test_a_revoked_host_joins_as_another_one(lab: Lab) -> None:
+def test_a_revoked_host_joins_again_with_a_new_identity(lab: Lab) -> None:
     host = lab.file.hosts[4]
     assert join(host, lab.wgmap("invite", "spare")).code == 0
     lab.wgmap("peer", "revoke", "spare")
@@ -196,8 +196,8 @@ def test_expiry_blocked_udp_and_a_lost_quorum_have_their_own_messages(lab: Lab) 
     messages = (
         "the invitation has expired. Ask for a new one: wgmap invite",
         (
-            f"no map server answers at {', '.join(others)} and {last} (UDP). Is that blocked on the"
-            f" way? Or the invitation is gone: it was valid until {until:%Y-%m-%d %H:%M} UTC."
+            f"no map server answers at {', '.join(others)} and {last} (UDP). Does a firewall block"
+            f" that? Or the invitation is gone: it was valid until {until:%Y-%m-%d %H:%M} UTC."
             " On a server, `wgmap doctor` tests the firewall"
         ),
         "the map servers have no quorum; nothing was changed, try again later",

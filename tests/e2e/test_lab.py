@@ -31,7 +31,7 @@ def test_down_may_be_repeated_and_needs_no_lab(directory: Path) -> None:
 
 
 @pytest.mark.parametrize("command", [["set", "--delay", "1"], ["start-servers"], ["start-agents"]])
-def test_commands_on_no_lab_say_so(directory: Path, command: list[str]) -> None:
+def test_lab_commands_report_that_there_is_no_lab(directory: Path, command: list[str]) -> None:
     done = chaos(directory, *command)
     assert done.returncode == 1
     assert f"no lab in {directory}" in done.stderr
@@ -50,21 +50,21 @@ def begun(directory: Path, depth: int) -> subprocess.Popen[bytes]:
 
 
 @pytest.mark.parametrize("depth", [8, *drill(1, 5)])
-def test_down_takes_away_what_a_killed_up_had_made(directory: Path, depth: int) -> None:
+def test_lab_down_removes_the_leftovers_of_a_killed_lab_up(directory: Path, depth: int) -> None:
     with begun(directory, depth) as up:
         up.kill()
     assert chaos(directory, "down").returncode == 0
     assert leftovers(directory) == []
 
 
-def test_an_up_that_is_asked_to_end_undoes_its_work(directory: Path) -> None:
+def test_a_terminated_lab_up_cleans_up(directory: Path) -> None:
     with begun(directory, 8) as up:
         up.send_signal(signal.SIGTERM)
         assert up.wait(60) == 1
     assert leftovers(directory) == []
 
 
-def test_an_up_that_fails_undoes_its_work(directory: Path) -> None:
+def test_a_failed_lab_up_cleans_up(directory: Path) -> None:
     done = chaos(directory, "up", env={"WGMAP_TIME_SCALE": "0.001"})
     assert done.returncode == 1
     assert "not within 0 s" in done.stderr or "no end after 0 s" in done.stderr

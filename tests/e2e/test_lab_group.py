@@ -51,7 +51,9 @@ def wait_for_neighbour(netns: str, address: object, member: Agent, link: str) ->
 
 
 @pytest.mark.parametrize("delay_ms", [20, 0])
-def test_neighbours_follow_the_address_at_once(made: Made, delay_ms: float) -> None:
+def test_neighbour_caches_follow_a_moved_floating_address_at_once(
+    made: Made, delay_ms: float
+) -> None:
     """Without the announcement they would go on sending to the old member."""
     plan, underlay = made
     assert plan.group is not None
@@ -79,7 +81,7 @@ def test_members_reach_the_internet(made: Made) -> None:
         assert first_reply_ms(made[0].agents[1].netns, str(address)) is not None
 
 
-async def test_a_flood_has_false_sources_and_a_recording_has_the_message(made: Made) -> None:
+async def test_a_flood_has_spoofed_sources_and_a_capture_has_the_message(made: Made) -> None:
     plan, _ = made
     controls = {agent.name: CONTROL_PREFIX[1] for agent in plan.agents}
     [group] = discovery.take(plan, controls).groups

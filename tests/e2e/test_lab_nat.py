@@ -59,7 +59,7 @@ def hears(receiver: socket.socket) -> bool:
 
 
 def seen(plan: Topology, agent: Agent) -> list[tuple[str, int]]:
-    """Return where the agent's data port is for each server."""
+    """Return the public endpoint of the agent's data port, as each server sees it."""
     found = []
     with udp(agent, PORT) as sender:
         for server in plan.servers:
@@ -70,9 +70,9 @@ def seen(plan: Topology, agent: Agent) -> list[tuple[str, int]]:
 
 
 def test_nats_keep_the_port_or_change_it_once_or_for_each_destination(plan: Topology) -> None:
-    keeps, changes, symmetric, carrier, firewall, *_ = plan.agents
+    keeps, changes, symmetric, cgnat, firewall, *_ = plan.agents
     assert seen(plan, keeps) == [("192.0.2.11", PORT)] * 2
-    assert seen(plan, carrier) == [("192.0.2.14", PORT)] * 2
+    assert seen(plan, cgnat) == [("192.0.2.14", PORT)] * 2
     assert seen(plan, firewall) == [("192.0.2.15", PORT)] * 2
     one, other = seen(plan, changes)
     assert one == other
@@ -82,7 +82,7 @@ def test_nats_keep_the_port_or_change_it_once_or_for_each_destination(plan: Topo
     assert one[1] != other[1]
 
 
-def test_of_two_neighbours_one_keeps_the_port(plan: Topology) -> None:
+def test_only_one_of_two_hosts_behind_a_nat_keeps_its_source_port(plan: Topology) -> None:
     one, other = plan.agents[5:]
     with udp(one, PORT) as left, udp(other, PORT) as right, udp(plan.servers[0]) as server:
         left.sendto(b"?", server.getsockname())
@@ -92,7 +92,7 @@ def test_of_two_neighbours_one_keeps_the_port(plan: Topology) -> None:
         assert (address, port == PORT) == ("192.0.2.16", False)
 
 
-def test_only_answers_come_in(plan: Topology) -> None:
+def test_nats_and_firewalls_admit_only_replies(plan: Topology) -> None:
     for agent in plan.agents:
         for family in range(len(agent.underlay)):
             with udp(agent, PORT, family) as host, udp(plan.servers[0], family=family) as server:
@@ -105,7 +105,7 @@ def test_only_answers_come_in(plan: Topology) -> None:
                 assert host.recv(100) == b"!"
 
 
-def test_two_hosts_that_write_to_each_other_open_their_nats(plan: Topology) -> None:
+def test_two_hosts_that_send_to_each_other_punch_holes_in_their_nats(plan: Topology) -> None:
     one, other = plan.agents[0], plan.agents[4]
     with udp(one, PORT) as left, udp(other, PORT) as right:
         left.sendto(b"opens", ("192.0.2.15", PORT))
@@ -114,7 +114,7 @@ def test_two_hosts_that_write_to_each_other_open_their_nats(plan: Topology) -> N
         assert left.recvfrom(100) == (b"arrives", ("192.0.2.15", PORT))
 
 
-def test_neighbours_reach_each_other_at_their_own_addresses(plan: Topology) -> None:
+def test_hosts_behind_one_nat_reach_each_other_at_their_private_addresses(plan: Topology) -> None:
     one, other = plan.agents[5:]
     with udp(one, PORT) as left, udp(other, PORT) as right:
         left.sendto(b"?", right.getsockname())

@@ -106,7 +106,7 @@ def test_up_refuses_a_lab_that_runs(lab: Lab) -> None:
 
 
 @pytest.mark.parametrize("command", ["start-servers", "start-agents"])
-def test_starting_what_runs_changes_nothing(lab: Lab, command: str) -> None:
+def test_starting_a_daemon_that_already_runs_changes_nothing(lab: Lab, command: str) -> None:
     before = lab.file
     run_command(lab, command)
     assert lab.file == before
@@ -161,7 +161,7 @@ def test_a_dead_agent_is_started_again_with_its_interfaces(lab: Lab) -> None:
 
 
 @pytest.mark.slow
-def test_two_labs_do_not_meet(lab: Lab, tmp_path: Path) -> None:
+def test_two_labs_are_isolated_from_each_other(lab: Lab, tmp_path: Path) -> None:
     before = pids_of(lab)
     options = ("--servers", "1", "--agents", "2", "--delay", "10", "--loss", "1")
     with running_lab(tmp_path / "second", *options) as second:
@@ -175,7 +175,7 @@ def test_two_labs_do_not_meet(lab: Lab, tmp_path: Path) -> None:
 
 
 @pytest.mark.drill
-def test_down_takes_away_an_up_that_was_killed_late(tmp_path: Path) -> None:
+def test_lab_down_cleans_up_after_a_lab_up_that_was_killed_late(tmp_path: Path) -> None:
     directory = tmp_path / "lab"
     paths = topology.paths(directory)
     argv = [program("wgmap-chaos"), "lab", "up", "--dir", str(directory)]

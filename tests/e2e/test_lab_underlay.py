@@ -76,7 +76,7 @@ def test_hosts_reach_each_other_in_both_families_at_once(bed: Bed) -> None:
         assert bed.has_round_trip(target, 0)
 
 
-def test_a_detour_delays_one_way_between_two_hosts_and_goes_again(bed: Bed) -> None:
+def test_a_detour_delays_one_direction_between_two_hosts_and_can_be_removed(bed: Bed) -> None:
     server, agent = bed.plan.servers[0], bed.plan.agents[0]
     bed.underlay.divert(server, agent, 30)
     try:
@@ -105,7 +105,7 @@ def test_a_round_trip_takes_twice_the_one_way_delay(bed: Bed, delay_ms: float, t
     assert bed.has_round_trip(target, 2 * delay_ms)
 
 
-def test_loss_strikes_each_way_once(bed: Bed) -> None:
+def test_packet_loss_applies_once_in_each_direction(bed: Bed) -> None:
     bed.underlay.set(Quality(loss_percent=50))
     # A quarter survives both ways: 75 of 300, give or take five standard deviations.
     assert 75 - 38 < bed.received(SERVER4, 300) < 75 + 38
@@ -114,7 +114,7 @@ def test_loss_strikes_each_way_once(bed: Bed) -> None:
     assert (status.counters.overflowed, status.counters.refused) == (0, 0)
 
 
-def test_everything_can_be_lost_and_comes_back(bed: Bed) -> None:
+def test_total_packet_loss_can_be_set_and_lifted(bed: Bed) -> None:
     bed.underlay.set(Quality(loss_percent=100))
     assert bed.received(SERVER4, 3) == 0
     bed.underlay.set(Quality())
@@ -155,7 +155,7 @@ def test_checksums_and_segments_are_complete_behind_the_relay(bed: Bed) -> None:
             echo.kill()
 
 
-def test_changes_do_not_cut_the_links(bed: Bed) -> None:
+def test_changing_the_underlays_quality_does_not_cut_the_links(bed: Bed) -> None:
     argv = ["ping", "-q", "-n", "-c", "200", "-i", "0.01", "-W", "1", SERVER4]
     with subprocess.Popen(
         ["ip", "netns", "exec", bed.agent, *argv], stdout=subprocess.PIPE, text=True

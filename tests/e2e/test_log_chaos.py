@@ -34,7 +34,7 @@ def peer(number: int) -> dict[str, object]:
 
 
 @pytest.mark.drill
-def test_three_servers_keep_every_promise_under_faults(tmp_path: Path) -> None:
+def test_three_servers_keep_every_raft_guarantee_under_faults(tmp_path: Path) -> None:
     history = Runner(scenario.load("raft"), "tests/e2e/test_log_chaos.py", [1, 2, 3]).run(tmp_path)
     results = checkers.check(history)
     assert verdict_of(results) is Verdict.HELD, Report(history, results).text()
@@ -61,7 +61,9 @@ async def test_a_write_without_a_quorum_is_recorded_as_failed(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, *drill(signal.SIGINT)])
-def test_a_run_that_is_ended_leaves_nothing(number: signal.Signals, tmp_path: Path) -> None:
+def test_an_interrupted_chaos_run_leaves_nothing_behind(
+    number: signal.Signals, tmp_path: Path
+) -> None:
     temporary = tmp_path / "tmp"
     temporary.mkdir()
     argv = [program("wgmap-chaos"), "run", "--scenario", "raft", "--out", str(tmp_path / "out")]
@@ -82,7 +84,7 @@ def test_a_run_that_is_ended_leaves_nothing(number: signal.Signals, tmp_path: Pa
 
 
 @pytest.mark.drill
-async def test_a_follower_that_was_cut_off_for_long_comes_back_and_disturbs_nobody(
+async def test_a_follower_rejoins_after_a_long_partition_without_disrupting_the_cluster(
     tmp_path: Path,
 ) -> None:
     with running_lab(tmp_path, "--agents", "0") as lab:

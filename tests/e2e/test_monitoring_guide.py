@@ -1,4 +1,4 @@
-"""A real Prometheus watches a new server, with the file that docs/monitoring.md shows."""
+"""A real Prometheus watches a new server, with the file that docs/operate/monitoring.md shows."""
 
 import re
 import runpy
@@ -17,20 +17,22 @@ pytestmark = [pytest.mark.netns, pytest.mark.slow, needs_ansible]
 API = "http://127.0.0.1:9090/api/v1"
 
 
-def test_the_packages_alerts_fire_for_a_server_after_init(tmp_path: Path) -> None:
+def test_the_packages_alert_fires_without_a_server_and_resolves_after_init(tmp_path: Path) -> None:
     script = runpy.run_path(str(pages.ROOT / "scripts/package.py"))
     [package] = (each for each in script["PACKAGES"] if each.name == "wgmap-server")
     script["PackageTree"](package, tmp_path).add_files()
-    guide = pages.read("monitoring")
+    guide = pages.read("operate/monitoring")
     for path in re.findall(r"/(usr/share/[\w/.-]+)", guide):
         assert (tmp_path / path).is_file()
     settings = re.findall(r"```yaml\n(.*?)```", guide, re.DOTALL)[0]
     settings = settings.replace("/usr/", f"{tmp_path}/usr/").replace("15s", "2s")
-    folder = tmp_path / "ms1"
-    folder.mkdir()
-    (folder / "prometheus.yml").write_text(settings)
+    rules = tmp_path / "usr/share/wgmap-server/alerts.yml"
+    rules.write_text(re.sub(r"for: [1-9]\w+", "for: 2s", rules.read_text()))
+    directory = tmp_path / "ms1"
+    directory.mkdir()
+    (directory / "prometheus.yml").write_text(settings)
 
-    with netbed("mon") as bed, shell(folder, bed.namespace("ms1").name) as host:
+    with netbed("mon") as bed, shell(directory, bed.namespace("ms1").name) as host:
 
         def run(command: str) -> str:
             code, printed = host.run(command, 3 * TIMEOUT_S)
@@ -42,11 +44,11 @@ def test_the_packages_alerts_fire_for_a_server_after_init(tmp_path: Path) -> Non
             return '"value"' in printed
 
         run(f"{PROGRAMS}/prometheus --config.file=prometheus.yml --storage.tsdb.path=data 2> log &")
+        firing = 'ALERTS{alertname="WgmapControlPlaneDown", alertstate="firing"}'
+        wait_until(lambda: holds(firing), "an alert fires without a server", 3 * TIMEOUT_S)
         run("apt install wgmap-server")
         run("wgmap-server init --endpoint 192.0.2.1")
-        run("wgmap test-alert")
-        firing = 'ALERTS{alertname="WgmapTestAlert", alertstate="firing"}'
-        wait_until(lambda: holds(firing), "the test alert fires")
+        wait_until(lambda: not holds(firing), "the new server resolves the alert")
         assert set(re.findall(r'"name":"(Wgmap\w+)"', run(f"curl -s {API}/rules"))) == set(RULES)
         wait_until(lambda: holds("wgmap_server_backup_timestamp_seconds > 0"), "a backup is taken")
         assert not holds(RULES["WgmapBackupOld"]["expr"])

@@ -24,7 +24,9 @@ async def wait_for_new_packets(flow: Flow) -> None:
     [(["a2"], OneWayFlow), (["a1", "a2"], Flow)],
     ids=["a silent receiver moves", "both move at once"],
 )
-async def test_a_flow_continues_after_a_move(lab: Lab, moving: list[str], kind: type[Flow]) -> None:
+async def test_a_flow_continues_after_a_host_roams_to_another_underlay_address(
+    lab: Lab, moving: list[str], kind: type[Flow]
+) -> None:
     source, target = lab.file.agents[:2]
 
     async def is_home() -> bool:

@@ -47,13 +47,13 @@ def test_a_host_knows_its_peers_by_name_and_forwards_no_other_query(lab: Lab) ->
         assert ask(source, foreign) == (REFUSED, [])
 
 
-def test_a_query_of_a_program_sets_up_the_tunnel(lab: Lab) -> None:
+def test_a_programs_dns_query_for_a_peer_sets_up_the_tunnel(lab: Lab) -> None:
     source, target = lab.file.agents[:2]
     assert_query_sets_up_tunnel(lab, source, target, lambda: ask(source, f"{target.name}.wgmap"))
 
 
 @pytest.mark.slow
-def test_a_command_of_the_agent_begins_no_contact_by_name(lab: Lab) -> None:
+def test_resolving_a_name_for_an_agent_command_sets_up_no_tunnel(lab: Lab) -> None:
     source, target = lab.file.agents[:2]
     lab.forget(source, target)
     before = count_name_contacts(lab, source)
@@ -79,7 +79,7 @@ def test_names_are_found_over_udp_and_tcp_beside_another_dns_server(lab: Lab) ->
 
 
 @pytest.mark.slow
-def test_no_datagram_ends_an_agent(lab: Lab) -> None:
+def test_no_datagram_to_the_dns_port_crashes_an_agent(lab: Lab) -> None:
     agent = lab.file.agents[0]
     query = dns.message.make_query("a1.wgmap", "A")
     chaos = dns.message.make_query("a1.wgmap", "A", "CH")
@@ -94,7 +94,7 @@ def test_no_datagram_ends_an_agent(lab: Lab) -> None:
 
 
 @pytest.mark.parametrize("name", ["a2", *slow("a2.wgmap")])
-def test_programs_take_names_for_addresses(lab: Lab, name: str) -> None:
+def test_commands_accept_peer_names_in_place_of_addresses(lab: Lab, name: str) -> None:
     source, target = lab.file.agents[:2]
     for command in ("resolve", "trace", "forget"):
         by_name: Any = execute(

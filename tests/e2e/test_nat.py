@@ -58,7 +58,7 @@ def test_each_agent_has_a_relay_address_on_its_control_tunnel(lab: Lab) -> None:
         assert f"{relay_address(key, agent.control)}/128" in allowed
 
 
-def test_a_server_sets_its_rules_again(lab: Lab) -> None:
+def test_a_server_restores_its_nftables_rules(lab: Lab) -> None:
     server = lab.file.servers[0]
     table = "nft", "list", "table", "netdev", "wgmap_control"
     assert "fwd to" in lab.run(server.netns, *table)

@@ -25,11 +25,11 @@ pytestmark = pytest.mark.netns
 # No NAT that keeps ports has two residents. Whichever started second would get another port, and
 # lose it in ``expire_probes``, so its later paths would depend on the order of events.
 NATS = ("a2=keep", "a3=change", "a4,a8=symmetric", "a5=cgnat", "a6=firewall", "a7=keep")
-NONE, KEEP, CHANGE, SYMMETRIC, CARRIER, FIREWALL, VISITED, NEIGHBOUR = range(8)
+NONE, KEEP, CHANGE, SYMMETRIC, CGNAT, FIREWALL, VISITED, NEIGHBOUR = range(8)
 DATA_PORT = 51820
 CONTROL_PORT = 51822
 MEGABYTE = 1 << 20
-DIRECT_PAIRS = [(NONE, KEEP), (NONE, SYMMETRIC), (CARRIER, FIREWALL), (SYMMETRIC, NEIGHBOUR)]
+DIRECT_PAIRS = [(NONE, KEEP), (NONE, SYMMETRIC), (CGNAT, FIREWALL), (SYMMETRIC, NEIGHBOUR)]
 
 
 @pytest.fixture(scope="module")
@@ -92,7 +92,7 @@ async def assert_first_packets_arrive(
 @pytest.mark.parametrize(
     ("caller", "other", "path"), [("a1", "a2", "direct"), ("a3", "a1", "relay")]
 )
-async def test_both_kinds_of_path_work_from_the_first_packet_on(
+async def test_direct_and_relayed_paths_work_from_the_first_packet_on(
     small_lab: Lab, caller: str, other: str, path: str, delay_ms: int
 ) -> None:
     ends = small_lab.agent(caller), small_lab.agent(other)
@@ -102,14 +102,14 @@ async def test_both_kinds_of_path_work_from_the_first_packet_on(
 @pytest.mark.slow
 @pytest.mark.parametrize("delay_ms", [20, *drill(0)])
 @pytest.mark.parametrize(("caller", "other"), DIRECT_PAIRS)
-async def test_every_pair_talks_from_the_first_packet_on(
+async def test_every_pair_of_hosts_behind_nats_connects_without_losing_the_first_packet(
     lab: Lab, caller: int, other: int, delay_ms: int
 ) -> None:
     ends = lab.file.agents[caller], lab.file.agents[other]
     await assert_first_packets_arrive(lab, *ends, "direct", delay_ms)
 
 
-async def test_what_a_relay_carries_is_no_larger_than_it_can_be(small_lab: Lab) -> None:
+async def test_relayed_packets_stay_within_the_relay_paths_mtu(small_lab: Lab) -> None:
     lab = small_lab
     target, _, source = lab.file.agents
     assert lost(lab, source, target) == 0

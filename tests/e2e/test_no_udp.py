@@ -56,7 +56,7 @@ def links(lab: Lab, agent: AgentEntry) -> str:
     return lab.run(agent.netns, "ss", "-Htne", "state", "established", "dport", "= :443")
 
 
-def is_heard_over_udp(lab: Lab, agent: AgentEntry) -> bool:
+def is_seen_over_udp(lab: Lab, agent: AgentEntry) -> bool:
     """Return whether the server's end of a control tunnel points to the host's own address."""
     server = lab.file.servers[0]
     endpoints = lab.run(server.netns, "wg", "show", server.control_interface, "endpoints")
@@ -64,7 +64,7 @@ def is_heard_over_udp(lab: Lab, agent: AgentEntry) -> bool:
 
 
 @pytest.mark.parametrize("delay_ms", [0, 20])
-def test_traffic_flows_both_ways(lab: Lab, delay_ms: float) -> None:
+def test_traffic_flows_both_ways_over_the_tls_fallback(lab: Lab, delay_ms: float) -> None:
     peer, guest = lab.file.agents
     with lab.underlay(delay_ms=delay_ms):
         for source, target in ((peer, guest), (guest, peer)):
@@ -74,7 +74,9 @@ def test_traffic_flows_both_ways(lab: Lab, delay_ms: float) -> None:
         lab.run(peer.netns, "ping", "-c1", "-w30", "-s3000", str(guest.eids[0]))
 
 
-def test_status_and_doctor_say_so_and_the_link_has_the_tunnels_mark(lab: Lab) -> None:
+def test_status_and_doctor_report_the_tls_link_and_the_link_has_the_tunnels_fwmark(
+    lab: Lab,
+) -> None:
     peer, guest = lab.file.agents
     assert server_status(lab, peer)["transport"] == "udp"
     assert server_status(lab, guest)["transport"] == "tls"
@@ -86,7 +88,7 @@ def test_status_and_doctor_say_so_and_the_link_has_the_tunnels_mark(lab: Lab) ->
     assert f"fwmark:{load(guest.config).underlay.fwmark:#x}" in links(lab, guest)
 
 
-def test_a_host_joins_and_proves_no_endpoint(lab: Lab) -> None:
+def test_a_host_joins_over_tls_and_registers_only_relay_endpoints(lab: Lab) -> None:
     """Unlike the lab's agents, a joined host has no endpoints that an operator has allowed."""
     host = lab.file.hosts[0]
     join = program("wgmap-agent"), "join", f"--state-dir={host.state_dir}"
@@ -122,7 +124,7 @@ def test_the_host_returns_to_udp_and_falls_back_again(lab: Lab) -> None:
     wait_for_transport(lab, guest, "udp")
     wait_until(lambda: not links(lab, guest), "the link is closed")
     # The server relays into the closed link until the host's first datagram arrives.
-    wait_until(lambda: is_heard_over_udp(lab, guest), "the server has the host's new endpoint")
+    wait_until(lambda: is_seen_over_udp(lab, guest), "the server has the host's new endpoint")
     # Leaving the relay can cost a packet.
     wait_until(lambda: lab.ping(peer, guest, wait_s=1) is not None, "traffic flows over UDP")
     asyncio.run(nat_paths.wait_for_path(peer, guest, "direct"))
@@ -131,7 +133,7 @@ def test_the_host_returns_to_udp_and_falls_back_again(lab: Lab) -> None:
     assert server_status(lab, guest)["transport"] == "tls"
 
 
-def test_without_the_setting_nothing_flows_and_doctor_names_it(lab: Lab) -> None:
+def test_without_the_tls_setting_no_traffic_flows_and_doctor_names_the_setting(lab: Lab) -> None:
     peer, guest = lab.file.agents
     server = lab.file.servers[0]
     assert lab.ping(peer, guest) is not None

@@ -87,7 +87,7 @@ def test_a_backup_is_taken_at_any_server(lab: Lab, tmp_path: Path) -> None:
         assert value["mappings"] == sum(len(agent.eids) for agent in lab.file.agents)
 
 
-def test_events_tell_who_leads_and_the_audit_who_was_enrolled(lab: Lab) -> None:
+def test_events_name_the_leader_and_the_audit_trail_names_the_enrolled_peers(lab: Lab) -> None:
     def leader() -> bool | None:
         lines = lab.wgmap("events", "--json").splitlines()
         return any(json.loads(line)["event"] == "leader elected" for line in lines) or None
@@ -140,7 +140,7 @@ def comparable(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
 
 
 @pytest.mark.drill
-def test_the_drill_of_a_restore(tmp_path: Path) -> None:
+def test_restoring_all_servers_from_backups_loses_no_packet(tmp_path: Path) -> None:
     """All servers lose their state and are restored from backups, without losing a packet."""
     with running_lab(tmp_path / "lab", "--agents", "2") as lab:
         source, target = lab.file.agents

@@ -1,4 +1,4 @@
-"""Walks every cell of the tables in docs/packet-filter.md, against a copy that is written by hand.
+"""Checks each cell of the tables in docs/internals/packet-filter.md, from a handwritten copy.
 
 A cell is a way in, a source and a destination. The host of each role has an uplink to a neighbour,
 which also plays the Internet, and a container. One peer is hostile, and sends anything into its
@@ -29,7 +29,7 @@ from wgmap.checksum import internet_checksum
 from wgmap.net.rawport import build_packet
 from wgmap_agent.config import load
 from wgmap_agent.host.desired import MAX_LINK_ROUTES
-from wgmap_agent.host.upkeep import CROWDED
+from wgmap_agent.host.kernel_sync import CROWDED
 from wgmap_chaos.lab.inventory import BareHost
 from wgmap_chaos.lab.observation import agent_status
 
@@ -60,7 +60,7 @@ TABLES = {
         ("user", "self"): "uplink peer lan neighbour internet",
     },
 }
-# The packets that a policy judges.
+# The packets to which a policy applies.
 JUDGED_WAYS = "tunnel", "device"
 JUDGED_DESTINATIONS = "peer", "device"
 
@@ -88,7 +88,7 @@ MASQUERADE = f"""table inet docker {{ chain out {{ type nat hook postrouting pri
 
 @dataclass
 class Subject:
-    """A host whose table is walked."""
+    """A host whose packet filter is tested against each cell of its documented table."""
 
     host: Namespace
     config: Path
@@ -199,7 +199,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
 
 
 def cells_of(role: str, subject: Subject) -> Iterator[Cell]:
-    """Yield the cells that concern the overlay. The host's own firewall judges the others."""
+    """Yield the table's cells that concern the overlay; the rest is up to the host's firewall."""
     inner = {"tunnel", "self", "peer", "device"}
     ways = "tunnel", "user", *subject.ways, *(["device"] if role == "gateway" else [])
     sources = subject.places.keys() - {"uplink"}
@@ -326,7 +326,9 @@ def table_of(role: str) -> set[Cell]:
 
 
 @pytest.mark.parametrize("role", TABLES)
-def test_only_the_cells_of_its_table_pass_a_host(site: Site, role: str) -> None:
+def test_a_host_accepts_only_the_traffic_in_its_documented_filter_table(
+    site: Site, role: str
+) -> None:
     with hostile_peer(site, site.subjects[role]):
         for family in (0, 1):
             walk(site, role, family, {OPEN_PORT: table_of(role)})
@@ -337,7 +339,7 @@ def test_only_the_cells_of_its_table_pass_a_host(site: Site, role: str) -> None:
     assert [each for each in subject.status()["problems"] if each["peer"] is None] == []
 
 
-def test_a_user_cannot_make_a_packet_past_the_exit_look_like_a_reply(site: Site) -> None:
+def test_a_local_user_cannot_bypass_the_exit_by_disguising_a_packet_as_a_reply(site: Site) -> None:
     client = site.subjects["client"].host
     with (
         listening(client.name, WEB[1], f"udp/{OPEN_PORT}") as receiver,
@@ -359,7 +361,9 @@ def test_only_the_uplink_of_an_exits_client_brings_packets_from_the_internet(sit
             assert receiver.recv(99) == b"uplink internet uplink"
 
 
-def test_an_exit_with_countless_local_networks_closes_and_says_so(site: Site) -> None:
+def test_an_exit_with_too_many_local_networks_is_disabled_and_reports_the_problem(
+    site: Site,
+) -> None:
     subject = site.subjects["exit"]
     client = site.subjects["client"].host
     routes = (f"route add 2a00:{n:x}::1 dev uplink proto ra\n" for n in range(MAX_LINK_ROUTES))
@@ -421,7 +425,7 @@ def test_only_a_firewall_that_ignores_the_tunnels_degrades_a_router(site: Site) 
     assert "own firewall" not in router.notes()
 
 
-def test_a_gateway_assumes_the_narrowest_path_to_its_devices(site: Site) -> None:
+def test_a_gateway_assumes_the_smallest_path_mtu_to_its_devices(site: Site) -> None:
     gateway = site.subjects["gateway"]
     assert " mtu 1280 " in gateway.host.ip("link", "show", load(gateway.config).gateway.interface)
 
@@ -438,7 +442,9 @@ def test_only_its_own_refused_queries_degrade_the_client_of_an_exit(site: Site) 
     assert client.has_problem(f"the resolver {resolver} is out of reach")
 
 
-def test_only_its_own_file_gives_a_part_of_the_overlay_to_the_link_of_a_host(site: Site) -> None:
+def test_only_a_hosts_own_configuration_routes_a_part_of_the_overlay_to_a_local_link(
+    site: Site,
+) -> None:
     """The uplink's network has the addresses of the router's, and its gateway the printer's."""
     bare = site.lab.file.hosts[2]
     host = Namespace(bare.netns)
@@ -489,7 +495,9 @@ def policy(site: Site) -> None:
 
 @pytest.mark.usefixtures("policy")
 @pytest.mark.parametrize("role", TABLES)
-def test_a_policy_only_closes_cells(site: Site, role: str) -> None:
+def test_a_policy_only_restricts_the_traffic_in_the_documented_filter_table(
+    site: Site, role: str
+) -> None:
     judged = (*JUDGED_DESTINATIONS, *(["internet"] if role == "client" else []))
     unjudged = {
         (way, source, destination)

@@ -105,7 +105,7 @@ def link_local(net: Net) -> str | None:
 
 
 @pytest.mark.slow
-async def test_only_the_mesh_device_reaches_the_port(
+async def test_the_raft_port_is_reachable_only_through_the_mesh_interface(
     net: Net, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("RAFT_DEVICE", "mesh")

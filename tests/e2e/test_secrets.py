@@ -71,7 +71,7 @@ def test_no_private_key_is_shown_logged_or_in_a_list_of_processes(lab: Lab, tmp_
         assert not [place for place, text in places for form in forms if form in text], file
 
 
-def test_it_would_be_found(lab: Lab) -> None:
+def test_the_search_for_leaked_keys_finds_a_public_key(lab: Lab) -> None:
     """The control: the same search finds a public key."""
     public = json.loads(lab.wgmap("peer", "show", "a1", "--json"))["control_key"].encode()
     assert any(public in text for _, text in shown(lab))

@@ -32,11 +32,11 @@ from wgmap.clock import now
 from wgmap.protocol import trust
 from wgmap.protocol.shared_gateways import derive_keys
 from wgmap.wg.keys import PrivateKey, PublicKey
-from wgmap_agent.tenants import neighbours
-from wgmap_agent.tenants.addresses import HARDWARE_ADDRESS, link_of
-from wgmap_agent.tenants.health import SPLIT_BRAIN
-from wgmap_agent.tenants.machine_rules import COUNTERS
-from wgmap_agent.tenants.supervisor import LIST_FILE
+from wgmap_agent.shared_gateway import neighbours
+from wgmap_agent.shared_gateway.addresses import HARDWARE_ADDRESS, link_of
+from wgmap_agent.shared_gateway.health import SPLIT_BRAIN
+from wgmap_agent.shared_gateway.machine_rules import COUNTERS
+from wgmap_agent.shared_gateway.supervisor import LIST_FILE
 from wgmap_chaos.lab import observation, shell
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.gateways import PUBLIC_NAME
@@ -257,7 +257,7 @@ def test_bytes_are_counted_exactly_and_once(gateway: SharedGateway) -> None:
     assert totals - totals_before == at_phone + Counter(exit_out=100_000, exit_in=30_000)
 
 
-def test_root_in_a_namespace_reaches_only_its_exit(gateway: SharedGateway) -> None:
+def test_root_in_a_tenants_namespace_reaches_only_the_tenants_exit(gateway: SharedGateway) -> None:
     machine = holder(gateway)
     evil = machine.namespace_of("evil")
     internet = Namespace(gateway.internet.netns)
@@ -305,7 +305,7 @@ def test_the_kernel_charges_a_namespace_to_its_own_user(gateway: SharedGateway) 
     assert owner == agent.uids().real != 0
 
 
-def test_a_flood_gets_only_its_tenants_share(gateway: SharedGateway) -> None:
+def test_a_flood_is_limited_to_its_tenants_rate(gateway: SharedGateway) -> None:
     evil = holder(gateway).namespace_of("evil")
     with (
         no_loss(gateway, "acme", "basic"),
@@ -322,7 +322,9 @@ def test_a_flood_gets_only_its_tenants_share(gateway: SharedGateway) -> None:
         assert 0 < arrived <= PACKETS_PER_S * (now() - started_at + 2)
 
 
-def test_a_tenant_that_uses_up_its_connections_costs_no_packet(gateway: SharedGateway) -> None:
+def test_a_tenant_that_exhausts_its_conntrack_quota_causes_no_loss_for_other_tenants(
+    gateway: SharedGateway,
+) -> None:
     evil = holder(gateway).namespace_of("evil")
     with no_loss(gateway, "acme", "basic"):
         with ExitStack() as stack:
@@ -391,7 +393,7 @@ def test_a_namespace_with_too_many_neighbours_is_replaced(gateway: SharedGateway
     gateway.wait_until_serving(*TENANTS)
     pids = {tenant: standby.pid(tenant) for tenant in TENANTS}
     evil = standby.namespace_of("evil")
-    # Permanent entries take no room from the other namespaces of the machine that runs this test.
+    # Permanent entries take no space from the other namespaces of the machine that runs this test.
     lines = (
         f"neighbour add {HOST_ADDRESS + number} lladdr {HARDWARE_ADDRESS} dev eth0 nud permanent"
         for number in range(8 * neighbours.SHARE)
@@ -459,7 +461,7 @@ def test_a_tenant_that_is_listed_as_unsigned_keeps_no_trusted_key(gateway: Share
     gateway.wait_until_serving(*TENANTS)
 
 
-def test_a_wiped_standby_takes_over_and_the_count_goes_on(gateway: SharedGateway) -> None:
+def test_a_wiped_standby_takes_over_and_usage_accounting_continues(gateway: SharedGateway) -> None:
     old = holder(gateway)
     new = next(machine for machine in gateway.machines if machine is not old)
     with no_loss(gateway, "acme", "basic"):
@@ -481,7 +483,7 @@ def test_a_wiped_standby_takes_over_and_the_count_goes_on(gateway: SharedGateway
     assert not old.namespace_of("acme").ip("address", "show", "to", str(FLOATING))
 
 
-def test_an_address_on_both_machines_is_reported(gateway: SharedGateway) -> None:
+def test_a_floating_address_on_both_machines_is_reported(gateway: SharedGateway) -> None:
     def cluster_status() -> str:
         return gateway.lab.wgmap("status", check=False)
 
@@ -499,7 +501,7 @@ def test_an_address_on_both_machines_is_reported(gateway: SharedGateway) -> None
     wait_until_working(gateway, *TENANTS)
 
 
-def test_an_address_on_neither_machine_is_an_outage(gateway: SharedGateway) -> None:
+def test_a_floating_address_on_neither_machine_is_an_outage(gateway: SharedGateway) -> None:
     def has_outage() -> bool:
         return any("no active machine" in each["what"] for each in gateway.lab.status()["problems"])
 
@@ -513,7 +515,7 @@ def test_an_address_on_neither_machine_is_an_outage(gateway: SharedGateway) -> N
     wait_until_working(gateway, *TENANTS)
 
 
-def test_without_servers_nothing_is_removed(gateway: SharedGateway) -> None:
+def test_no_tenant_is_removed_while_the_map_servers_are_down(gateway: SharedGateway) -> None:
     machine = holder(gateway)
     server = str(gateway.lab.file.servers[0].underlay)
     pids = [machine.pid(tenant) for tenant in TENANTS]

@@ -50,7 +50,7 @@ def test_the_first_packet_to_an_address_or_a_name_is_answered(lab: Lab, delay_ms
         assert by_name.through_wgmap_ms(source, target) is not None
 
 
-async def test_two_hosts_meet_through_the_relay(lab: Lab) -> None:
+async def test_two_signed_hosts_connect_through_the_relay(lab: Lab) -> None:
     source, target = lab.file.agents[2:]
     async with nat_paths.flowing(source, target):
         assert nat_paths.tunnel(source, target)["path"] == "relay"
@@ -80,7 +80,9 @@ def test_a_host_rotates_its_key_and_uses_the_exit(lab: Lab) -> None:
     wait_until(lambda: first_reply_ms(host.netns, str(PUBLIC[0]), 1.0), "a reply", PATIENCE_S)
 
 
-async def test_a_flow_loses_nothing_to_two_renewals_and_a_killed_agent(lab: Lab) -> None:
+async def test_a_flow_loses_no_packet_during_two_certificate_renewals_and_an_agent_crash(
+    lab: Lab,
+) -> None:
     source, target = lab.file.agents[:2]
     proofs = {proof(lab, target.name)}
     async with Flow(source.netns, target.netns, target.eids[0], linger_s=8.0) as flow:
@@ -102,7 +104,9 @@ def proof(lab: Lab, name: str) -> str:
     return str(json.loads(lab.wgmap("peer", "show", name, "--json"))["proof"])
 
 
-def test_after_a_restore_a_new_host_joins_and_meets_an_old_one(lab: Lab, tmp_path: Path) -> None:
+def test_after_a_restore_a_new_host_joins_and_reaches_an_existing_host(
+    lab: Lab, tmp_path: Path
+) -> None:
     """The ledger and the hosts are a renewal ahead of the backup."""
     [server] = lab.file.servers
     [newcomer] = lab.file.hosts

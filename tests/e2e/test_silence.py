@@ -70,7 +70,7 @@ def pair(lab: Lab) -> tuple[AgentEntry, AgentEntry]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("delay_ms", DELAYS_MS)
-async def test_a_one_way_flow_is_left_alone(
+async def test_a_one_way_flow_is_not_mistaken_for_a_dead_tunnel(
     lab: Lab, pair: tuple[AgentEntry, AgentEntry], delay_ms: int
 ) -> None:
     source, target = pair
@@ -116,7 +116,7 @@ async def moved_unnoticed(lab: Lab, source: AgentEntry, target: AgentEntry) -> d
 
 @pytest.mark.slow
 @pytest.mark.parametrize("delay_ms", DELAYS_MS)
-async def test_a_new_endpoint_that_nobody_announced_is_found(
+async def test_an_agent_finds_a_peers_new_endpoint_without_a_notification(
     lab: Lab, pair: tuple[AgentEntry, AgentEntry], delay_ms: int
 ) -> None:
     with lab.underlay(delay_ms=delay_ms):
@@ -134,7 +134,7 @@ def lose_the_key(lab: Lab, agent: AgentEntry) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("delay_ms", [20, 0])
-async def test_a_new_key_that_nobody_announced_is_found(
+async def test_an_agent_finds_a_peers_new_key_without_a_notification(
     lab: Lab, pair: tuple[AgentEntry, AgentEntry], delay_ms: int
 ) -> None:
     """Only notifications are dropped, because the new handshake must arrive."""
@@ -150,7 +150,7 @@ async def test_a_new_key_that_nobody_announced_is_found(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("delay_ms", DELAYS_MS)
-async def test_a_withdrawal_that_nobody_announced_is_found(
+async def test_an_agent_detects_a_withdrawn_mapping_without_a_notification(
     lab: Lab, pair: tuple[AgentEntry, AgentEntry], delay_ms: int
 ) -> None:
     source, target = pair

@@ -22,7 +22,9 @@ PREFIX = ipaddress.IPv6Network("fd77:676d:6170::/64")
 OWN = ipaddress.IPv6Address("fd77:676d:6170::1")
 
 
-async def test_a_message_goes_in_and_another_comes_back(backend: Backend) -> None:
+async def test_a_simulated_client_exchanges_messages_with_a_real_wireguard_device(
+    backend: Backend,
+) -> None:
     key = PrivateKey.generate()
     address = control_address(PREFIX, key.public)
     with netbed("lt") as bed:

@@ -17,7 +17,9 @@ from wgmap_chaos.workloads.flow import Flow
 pytestmark = pytest.mark.netns
 
 
-async def test_a_thief_fools_only_the_host_that_joined_without_a_signature(tmp_path: Path) -> None:
+async def test_a_compromised_server_fools_only_the_host_that_joined_without_a_signature(
+    tmp_path: Path,
+) -> None:
     options = ("--signed", "--patient", "--servers=1", "--agents=2", "--hosts=2")
     with running_lab(tmp_path, *options) as lab:
         web, db = lab.file.agents

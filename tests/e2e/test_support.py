@@ -26,7 +26,7 @@ def test_a_veth_pair_carries_packets() -> None:
             assert "1 received" in left.run("ping", "-c1", "-W2", address)
 
 
-def test_the_end_removes_everything_also_after_a_failure() -> None:
+def test_a_test_bed_is_removed_completely_even_after_a_failure() -> None:
     with pytest.raises(KeyError), netbed("wg") as bed:  # noqa: PT012  # the bed must see it
         namespace = bed.namespace("x")
         sleeper = bed.popen(namespace, "sleep", "600")
@@ -36,7 +36,7 @@ def test_the_end_removes_everything_also_after_a_failure() -> None:
     assert not (NAMESPACES / namespace.name).exists()
 
 
-def test_entered_sockets_stay_inside() -> None:
+def test_sockets_opened_in_a_namespace_stay_in_that_namespace() -> None:
     with netbed("wg") as bed:
         namespace = bed.namespace("x")
         outside = current()

@@ -137,7 +137,7 @@ def show(lab: Lab, host: Agent, field: str) -> list[str]:
     return lab.run(host.netns, "wg", "show", host.data_interface, field).split()
 
 
-def test_three_tenants_take_a_customer_through_its_life(isp: Lab) -> None:
+def test_a_customers_whole_life_cycle_works_among_three_isolated_tenants(isp: Lab) -> None:
     office, shop, blue_office, blue_shop, cyan_office, _ = isp.plan.bare
     acme, blue, cyan = (add_tenant(isp, name) for name in ("acme", "blue", "cyan"))
 

@@ -92,15 +92,15 @@ def register_own_prefixes(agent: AgentEntry, server: ServerEntry) -> None:
 
 
 def test_an_agent_registers_its_own_prefix_and_no_others(lab: Lab) -> None:
-    thief = lab.file.agents[0]
+    attacker = lab.file.agents[0]
     victim = lab.file.agents[1]
     server = lab.file.servers[0]
     before = lab.resolve(victim.eids[0])
-    with control_socket(thief) as sender:
-        stolen = MapRegister(next(NONCES), (forged_record(victim.eids[0], thief.underlay[0]),))
+    with control_socket(attacker) as sender:
+        stolen = MapRegister(next(NONCES), (forged_record(victim.eids[0], attacker.underlay[0]),))
         assert exchange(sender, server, stolen, wait_s=2) is None
     # The control: its own prefixes, in the same way, are acknowledged.
-    register_own_prefixes(thief, server)
+    register_own_prefixes(attacker, server)
     after = lab.resolve(victim.eids[0])
     assert (after["key"], after["version"]) == (before["key"], before["version"])
 
@@ -128,15 +128,15 @@ def connects(netns: str, address: IPAddress, port: int) -> bool:
         return True
 
 
-def test_an_agent_cannot_push_to_another(lab: Lab) -> None:
-    thief, victim, third = lab.file.agents[:3]
-    push = encode(MapNotify(7, (forged_record(third.eids[0], thief.underlay[0]),)))
-    lab.ping(thief, victim)  # Their data tunnel is one more path to try.
+def test_an_agent_cannot_send_a_notification_to_another_agent(lab: Lab) -> None:
+    attacker, victim, third = lab.file.agents[:3]
+    push = encode(MapNotify(7, (forged_record(third.eids[0], attacker.underlay[0]),)))
+    lab.ping(attacker, victim)  # Their data tunnel is one more path to try.
     # No peer has that address. wireguard-go drops the packet, and the kernel also reports that.
-    with control_socket(thief) as inside, suppress(OSError):
+    with control_socket(attacker) as inside, suppress(OSError):
         inside.sendto(push, (str(victim.control), LISP_PORT))
     for address in (victim.control, victim.eids[1], *victim.underlay):
-        with socket_in(thief.netns, family_of(address)) as outside:
+        with socket_in(attacker.netns, family_of(address)) as outside:
             try:
                 outside.sendto(push, (str(address), LISP_PORT))
             except OSError:
@@ -144,7 +144,7 @@ def test_an_agent_cannot_push_to_another(lab: Lab) -> None:
     assert_refused(lab, victim, third)
 
 
-def test_a_neighbour_that_forges_a_servers_address_cannot_push(lab: Lab) -> None:
+def test_a_neighbour_that_spoofs_a_servers_address_cannot_send_notifications(lab: Lab) -> None:
     neighbour, victim, third = lab.file.agents[:3]
     server = lab.file.servers[0]
     push = encode(MapNotify(9, (forged_record(third.eids[0], neighbour.underlay[0]),)))
@@ -202,7 +202,7 @@ def mac(lab: Lab, agent: AgentEntry) -> bytes:
     return bytes.fromhex(text.strip().replace(":", ""))
 
 
-def test_what_looks_for_open_ports_sees_them(lab: Lab) -> None:
+def test_the_tests_port_check_detects_open_ports(lab: Lab) -> None:
     server = lab.file.servers[0]
     agent = lab.file.agents[0]
     with socket_in(server.netns, socket.AF_INET, socket.SOCK_STREAM) as listener:

@@ -22,12 +22,12 @@ def own_lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
         yield lab
 
 
-def test_a_server_dies_and_an_agent_is_revoked(own_lab: Lab) -> None:
+def test_the_ui_shows_a_dead_server_a_revocation_and_a_new_contact(own_lab: Lab) -> None:
     first, _, last = own_lab.file.servers
     with browser() as window, proxied(first.admin_socket) as proxy:
         window.open(proxy.address)
         window.says("#health", "healthy")
-        window.says("h1", "4 of 4 hosts online")
+        window.says("h1", "4 of 4 peers online")
         window.go("cluster")
         window.until(lambda: window.count(".server") == 3, "three servers")
         kill(*last.pids.values())
@@ -49,8 +49,8 @@ def test_a_server_dies_and_an_agent_is_revoked(own_lab: Lab) -> None:
         assert own_lab.ping(source, own_lab.file.agents[1]) is not None
         window.wait_for('.map [data-pair="a1 a2"].new.acknowledged')
         # Each server charts only its own notifications, and a1 may ask any of them.
-        asked = wait_until(lambda: _notifier(own_lab), "a server has timed the notification")
-        with proxied(asked.admin_socket) as other:
+        notifier = wait_until(lambda: _notifier(own_lab), "a server has timed the notification")
+        with proxied(notifier.admin_socket) as other:
             window.open(other.address)
             window.says("#health", "degraded")
             window.go("cluster")

@@ -77,7 +77,7 @@ def wgmap(lab: Lab, line: str) -> str:
 
 
 def stop(pid: int | None) -> None:
-    """End a daemon in good order."""
+    """Stop a daemon gracefully."""
     assert pid is not None
     processes.send([pid], signal.SIGTERM)
     Deadline(TIMEOUT_S).wait(lambda: not removal.alive(pid), lambda: f"process {pid} ends")
@@ -165,7 +165,7 @@ def record_lab(lab: Lab, out: Path) -> None:
 
 
 def renumbered_entries(state_dir: Path) -> Iterator[bytes]:
-    """Yield a server's accepted entries with the bases of a log that has no others between them."""
+    """Yield a server's accepted log entries, with their bases renumbered for a log without gaps."""
     machine = Machine()
     accepted = [data for index, data in stored.entries_in(state_dir) if machine.apply(index, data)]
     for base, data in enumerate(accepted):

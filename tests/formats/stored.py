@@ -1,4 +1,4 @@
-"""Views of stored data that the recording and the tests share."""
+"""Helpers that read stored logs and rows, for both ``record.py`` and the format tests."""
 
 from enum import Enum
 from pathlib import Path
@@ -6,10 +6,10 @@ from typing import Any
 
 from msgspec import Struct, structs
 
-from wgmap_cluster import membership_file
 from wgmap_cluster.log.raft.directory import WAL_NAME
 from wgmap_cluster.log.raft.membership import COMMAND_ENTRY
 from wgmap_cluster.log.raft.wal import LogImage
+from wgmap_cluster.membership import membership_file
 from wgmap_cluster.state.state import State
 
 

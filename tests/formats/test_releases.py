@@ -27,14 +27,15 @@ from wgmap_agent.core.problems import Problems
 from wgmap_agent.core.types import ExitChoice
 from wgmap_agent.host import store
 from wgmap_chaos.lab.etcd.cluster import PREFIX
-from wgmap_cluster import membership_file, state_dir
 from wgmap_cluster.admin import backup, tokens
 from wgmap_cluster.cli import backup_file, stopped_server
 from wgmap_cluster.log.etcd import position
-from wgmap_cluster.log.etcd.follower import Follower
 from wgmap_cluster.log.etcd.keys import Keys
+from wgmap_cluster.log.etcd.watcher import Watcher
 from wgmap_cluster.log.raft.directory import check_state, replay
+from wgmap_cluster.membership import membership_file
 from wgmap_cluster.policy.rules import Document
+from wgmap_cluster.runtime import state_dir
 from wgmap_cluster.signing import directory
 from wgmap_cluster.state import commands, policies, rows, rules
 from wgmap_cluster.state.machine import Machine
@@ -67,7 +68,7 @@ def json_lines(path: Path) -> list[Any]:
 
 
 def assert_kept(old: Any, new: Any, place: str) -> None:
-    """Compare two JSON values, of which the new one may have further fields."""
+    """Assert that a new JSON value keeps all fields of the recorded one; it may have more."""
     if isinstance(old, dict):
         for name in old:
             assert_kept(old[name], new[name], f"{place}.{name}")
@@ -189,7 +190,7 @@ def test_the_entries_in_etcd_give_the_same_state(release: Path) -> None:
     client: Any = RecordedEtcd(release / "etcd/keys.jsonl")
     machine = Machine()
     listener = Mock(is_removed=lambda: True)  # The follower then ends before it watches.
-    follower = Follower(client, Keys(PREFIX, stored.cluster_id(release)), machine, listener)
+    follower = Watcher(client, Keys(PREFIX, stored.cluster_id(release)), machine, listener)
     saved = position.load(release / "etcd")
     asyncio.run(follower.run(saved))
     assert follower.counters["snapshots_installed"] == 1
@@ -202,14 +203,14 @@ def restored(opened: backup_file.Opened) -> State:
     converter = backup.RowConverter(0.0, ())
     frames = [frame for frame in backup.read(opened.chunks) if isinstance(frame, backup.Rows)]
     converted = converter.convert(row for frame in frames for row in frame.rows())
-    pieces = list(rows.pack(converted, backup.ROWS_BYTES))
-    pieces += rows.pack(converter.finish(), backup.ROWS_BYTES)
+    chunks = list(rows.pack(converted, backup.ROWS_BYTES))
+    chunks += rows.pack(converter.finish(), backup.ROWS_BYTES)
     new = Driver()
     digest = b"d" * 32
     new.done(commands.RestoreBegin(digest, new.machine.state.cluster.control_prefix, ORIGIN))
-    for number, piece in enumerate(pieces, 1):
-        new.done(commands.RestoreRows(digest, number, piece))
-    new.done(commands.RestoreEnd(digest, len(pieces), "", ORIGIN))
+    for number, chunk in enumerate(chunks, 1):
+        new.done(commands.RestoreRows(digest, number, chunk))
+    new.done(commands.RestoreEnd(digest, len(chunks), "", ORIGIN))
     return new.machine.state
 
 

@@ -1,4 +1,4 @@
-"""The corpora: one is what the vectors are, and none holds an input that breaks its reader."""
+"""The LISP corpus matches the test vectors, and no input of a fuzzing corpus breaks its parser."""
 
 from pathlib import Path
 
@@ -32,27 +32,27 @@ REACHES = {
 }
 
 
-def test_every_vector_is_a_seed() -> None:
+def test_every_test_vector_is_in_the_seed_corpus() -> None:
     present = {path.name: path.read_bytes() for path in FILES}
     assert {name: present.get(name) for name in seeds()} == seeds()
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.name)
-def test_corpus_breaks_nothing(path: Path) -> None:
+def test_no_corpus_input_breaks_the_lisp_codec(path: Path) -> None:
     check_bytes(path.read_bytes())
 
 
 @pytest.mark.parametrize("path", ANSWERS, ids=lambda path: path.name)
-def test_answers_break_nothing(path: Path) -> None:
+def test_no_corpus_input_breaks_the_uapi_parser(path: Path) -> None:
     check_answer(path.read_bytes())
 
 
-def test_some_of_the_answers_are_accepted() -> None:
+def test_the_uapi_parser_accepts_some_corpus_inputs() -> None:
     accepted = {path.name for path in ANSWERS if accept(path.read_bytes()) is not None}
     assert accepted == {"one-peer", "two-peers-with-zone", "empty", "key-in-capitals"}
 
 
 @pytest.mark.parametrize("path", sorted(SIEGES.iterdir()), ids=lambda path: path.name)
-def test_a_hostile_peer_breaks_nothing(path: Path) -> None:
+def test_no_corpus_input_of_a_hostile_peer_breaks_an_invariant(path: Path) -> None:
     reached = check_siege(path.read_bytes())
     assert reached[REACHES[path.name]], "the input no longer does what its name says"

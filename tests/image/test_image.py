@@ -1,4 +1,4 @@
-"""The agent's image, started with the command of docs/containers.md, on a host of a lab.
+"""The agent's image, started with the command of docs/deploy/containers.md, on a host of a lab.
 
 Podman runs it with crun. The tests run in order, and each starts from the volume that the previous
 one left.
@@ -33,7 +33,7 @@ CAPABILITIES = {"NET_BIND_SERVICE": 10, "NET_ADMIN": 12, "NET_RAW": 13}  # capab
 
 def guide_options() -> list[str]:
     """Return the options of the guide's ``podman run``, each as one word."""
-    text = pages.read("containers").replace("\\\n", " ")
+    text = pages.read("deploy/containers").replace("\\\n", " ")
     [options] = re.findall(rf"(?m)^podman run (--detach .*) {NAME}$", text)
     return shlex.split(options)
 
@@ -149,7 +149,7 @@ def assert_traffic_flows(lab: Lab, name: str = PEER) -> None:
         assert first_reply_ms(agent.netns, prefix.partition("/")[0], TIMEOUT_S) is not None
 
 
-def test_the_image_has_what_the_agent_runs_and_no_build_tools(podman: Podman) -> None:
+def test_the_image_has_the_programs_that_the_agent_runs_and_no_build_tools(podman: Podman) -> None:
     programs = "wireguard-go nft cc gcc as ld make pip /opt/wgmap/bin/pip"
     script = f"for program in {programs}; do command -v $program; done"
     with podman.container("--entrypoint=sh", command=("-c", script)):

@@ -8,11 +8,11 @@ from wgmap import clock
 from wgmap_cluster.log.etcd import client
 from wgmap_cluster.log.raft import library
 
-MAX_STEP_S = 0.05  # A running Raft server reads the clock twice as often.
+MAX_STEP_S = 0.05  # A running Raft server reads the clock at half this interval.
 
 
 class ClockWithoutStalls:
-    """Real time, except that a pause between two readings counts as MAX_STEP_S at most."""
+    """A real-time clock that advances by at most MAX_STEP_S between two readings."""
 
     def __init__(self) -> None:
         self._read_at = clock.now()
@@ -27,7 +27,7 @@ class ClockWithoutStalls:
 
 @pytest.fixture(autouse=True)
 def _hide_stalls_from_raft() -> Iterator[None]:
-    """Keep a stall of the test's process from deposing the leader of the servers that run in it."""
+    """Prevent a stall of the test process from triggering a Raft election in its servers."""
     library.use_clock(ClockWithoutStalls())
     yield
     library.use_clock(clock.now)
@@ -35,7 +35,7 @@ def _hide_stalls_from_raft() -> Iterator[None]:
 
 @pytest.fixture
 def patient_etcd_client() -> Iterator[None]:
-    """Keep a stall of etcd from ending a call, for tests that count calls or make only one."""
+    """Prevent a stall of etcd from timing out a call, for tests that count calls."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(client, "MIN_TIMEOUT_S", client.MAX_TIMEOUT_S)
         yield

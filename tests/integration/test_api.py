@@ -38,7 +38,9 @@ def api(tmp_path: Path) -> Iterator[Api]:
 
 @pytest.mark.slow
 @pytest.mark.timeout(MAX_S + 900)
-def test_whatever_is_asked_the_answer_is_as_described(api: Api, tmp_path: Path) -> None:
+def test_responses_to_generated_requests_match_the_openapi_description(
+    api: Api, tmp_path: Path
+) -> None:
     described = tmp_path / "openapi.json"
     described.write_bytes(api.description())
     assert len(json.loads(described.read_bytes())["paths"]) > 15

@@ -1,4 +1,4 @@
-"""``[etcd]``, and ``wgmap-server init`` and ``join`` with mistakes, against a real etcd."""
+"""``wgmap-server init`` and ``join`` on a real etcd, with mistakes in the section ``[etcd]``."""
 
 import io
 import subprocess
@@ -15,9 +15,9 @@ from wgmap.config import load, to_toml
 from wgmap.errors import ConfigError
 from wgmap.protocol.joining import Invitation, InvitedServer
 from wgmap_chaos.lab.etcd.cluster import EtcdCluster
-from wgmap_cluster import membership_file
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.main import main
+from wgmap_cluster.membership import membership_file
 
 pytestmark = pytest.mark.slow
 
@@ -40,7 +40,7 @@ def run(command: str, path: Path) -> int:
     return main([command, "--config", str(path), "--no-start"])
 
 
-def test_a_prefix_takes_one_cluster(
+def test_init_refuses_an_etcd_prefix_that_already_holds_a_cluster(
     tmp_path: Path, etcd: EtcdCluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     first, second = (configure(tmp_path / name, etcd.settings()) for name in "ab")
@@ -67,7 +67,7 @@ def test_a_prefix_takes_one_cluster(
         ({"ca": None, "certificate": None, "key": None}, 2, "etcd.ca"),
     ],
 )
-def test_a_mistake_in_the_section_founds_nothing(
+def test_init_with_wrong_etcd_settings_gives_advice_and_creates_no_cluster(
     tmp_path: Path,
     etcd: EtcdCluster,
     mistake: dict[str, Any],
@@ -96,7 +96,7 @@ def test_join_checks_etcd_before_it_uses_the_invitation(
 
 
 @pytest.mark.parametrize("is_founded_on_etcd", [False, True])
-def test_editing_the_file_does_not_change_the_engine(
+def test_switching_the_storage_engine_in_the_configuration_file_is_refused(
     tmp_path: Path, etcd: EtcdCluster, is_founded_on_etcd: bool
 ) -> None:
     settings = etcd.settings("/wgmap-edited/")
@@ -106,7 +106,7 @@ def test_editing_the_file_does_not_change_the_engine(
         membership_file.load(load(edited, ServerConfig))
 
 
-def test_the_default_engine_imports_nothing_of_the_extra() -> None:
+def test_the_raft_engine_imports_no_etcd_or_grpc_library() -> None:
     programs = ("founding", "supervisor.supervisor", "cli.doctor_checks", "replica.__main__")
     modules = ", ".join(f"wgmap_cluster.{name}" for name in (*programs, "admin.__main__"))
     script = f"import sys, {modules}; print(*sys.modules)"

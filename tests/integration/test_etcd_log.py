@@ -1,4 +1,4 @@
-"""The log on etcd under etcd's failures, each caused for real; see also test_log_contract.py."""
+"""The etcd engine of the log under real failures of etcd; see also test_log_contract.py."""
 
 import asyncio
 import itertools
@@ -17,9 +17,9 @@ from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.etcd.cluster import EtcdCluster
 from wgmap_cluster.log.etcd import diagnosis, keys, position
 from wgmap_cluster.log.etcd.client import Client, Connection, EtcdError, Status
-from wgmap_cluster.log.etcd.follower import Follower
 from wgmap_cluster.log.etcd.keys import Keys
 from wgmap_cluster.log.etcd.position import Position
+from wgmap_cluster.log.etcd.watcher import Watcher
 from wgmap_cluster.log.interface import Outcome
 
 LOST = "etcd was restored, emptied or edited"
@@ -109,7 +109,7 @@ async def writing(cluster: Cluster) -> AsyncIterator[Callable[[], Awaitable[None
 
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["kill", "freeze"])
-async def test_writes_go_on_without_etcds_leader(two_on_three: Cluster, how: str) -> None:
+async def test_writes_continue_when_the_etcd_leader_fails(two_on_three: Cluster, how: str) -> None:
     cluster = two_on_three
     member = await asyncio.to_thread(cluster.etcd.leader)
     async with writing(cluster) as progress:
@@ -124,7 +124,9 @@ async def test_writes_go_on_without_etcds_leader(two_on_three: Cluster, how: str
 
 
 @pytest.mark.slow
-async def test_all_of_etcd_is_killed_and_returns(two_on_three: Cluster) -> None:
+async def test_the_log_recovers_after_all_etcd_members_are_killed_and_restarted(
+    two_on_three: Cluster,
+) -> None:
     cluster = two_on_three
     async with writing(cluster):
         cluster.etcd.stop()
@@ -145,7 +147,7 @@ async def test_a_write_whose_answer_is_lost_is_applied_once(
         is_the_entry = b"precious" in request.SerializeToString()
         if is_the_entry and not attempts:
             # Without its watch, the server cannot learn the outcome before it repeats the write.
-            monkeypatch.setattr(Follower, "_on_events", ignore_events)
+            monkeypatch.setattr(Watcher, "_on_events", ignore_events)
         response = await transact(connection, request, timeout_s)
         if is_the_entry:
             attempts.append(response.succeeded)
@@ -162,7 +164,7 @@ async def test_a_write_whose_answer_is_lost_is_applied_once(
         raise EtcdError(two.settings.members[0], Status.UNAVAILABLE, "not yet")
 
     monkeypatch.setattr(Connection, "transact", lose_first_answer)
-    monkeypatch.setattr(Follower, "_list", no_listing)
+    monkeypatch.setattr(Watcher, "_list", no_listing)
     await two.commit("ms1", b"precious")
     await two.settled()
     assert attempts == [True, False]
@@ -187,37 +189,37 @@ async def test_a_delayed_write_is_refused_once_its_first_copy_is_deleted(
 
 
 @pytest.mark.parametrize("dropped", ["head", "log/", ""], ids=["head", "entry", "both"])
-async def test_an_event_that_the_watch_drops_is_noticed(
+async def test_an_entry_that_the_etcd_watch_drops_is_still_applied(
     two: Cluster, monkeypatch: pytest.MonkeyPatch, dropped: str
 ) -> None:
-    on_events = Follower._on_events
+    on_events = Watcher._on_events
     victim = two.machines["ms2"]
 
-    async def drop(follower: Follower, events: Sequence[rpc.Event]) -> None:
-        if follower._machine is victim:
+    async def drop(watcher: Watcher, events: Sequence[rpc.Event]) -> None:
+        if watcher._machine is victim:
             prefix = (two.prefix + dropped).encode()
             events = [e for e in events if b"/note/" in e.kv.key or not e.kv.key.startswith(prefix)]
-        await on_events(follower, events)
+        await on_events(watcher, events)
 
-    monkeypatch.setattr(Follower, "_on_events", drop)
+    monkeypatch.setattr(Watcher, "_on_events", drop)
     await two.commit("ms1", b"one")
     assert await two.logs["ms2"].read_barrier() == 1
     assert victim.commands == [b"one"]
 
 
-async def test_a_watch_that_is_too_slow_is_replaced_by_a_listing(
+async def test_a_server_with_a_lagging_etcd_watch_reads_the_log_directly(
     two: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    on_events = Follower._on_events
+    on_events = Watcher._on_events
     victim = two.machines["ms2"]
 
-    async def lag(follower: Follower, events: Sequence[rpc.Event]) -> None:
-        if follower._machine is victim:
+    async def lag(watcher: Watcher, events: Sequence[rpc.Event]) -> None:
+        if watcher._machine is victim:
             await asyncio.Event().wait()
-        await on_events(follower, events)
+        await on_events(watcher, events)
 
     assert await two.logs["ms2"].read_barrier(10.0) == 0
-    monkeypatch.setattr(Follower, "_on_events", lag)
+    monkeypatch.setattr(Watcher, "_on_events", lag)
     await two.commit("ms1", b"one")
     # Only a barrier that follows one that has timed out notices the lag.
     await eventually(lambda: two.logs["ms2"].read_barrier(1.0))
@@ -225,13 +227,13 @@ async def test_a_watch_that_is_too_slow_is_replaced_by_a_listing(
 
 
 @pytest.mark.parametrize("with_snapshots", [False, True], ids=["entries", "snapshot"])
-async def test_a_watch_that_falls_behind_a_compaction_lists_again(
+async def test_a_server_rereads_the_log_when_its_watch_falls_behind_a_compaction(
     two: Cluster, monkeypatch: pytest.MonkeyPatch, with_snapshots: bool
 ) -> None:
     await two.commit("ms2", b"before")
     late = two.logs.pop("ms2")
-    follower = late._follower
-    watch = follower._client.watch
+    watcher = late._watcher
+    watch = watcher._client.watch
     is_compacted = asyncio.Event()
 
     async def delayed_watch(request: rpc.WatchCreateRequest) -> Any:
@@ -239,11 +241,11 @@ async def test_a_watch_that_falls_behind_a_compaction_lists_again(
         async for events in watch(request):
             yield events
 
-    monkeypatch.setattr("wgmap_cluster.log.etcd.follower.SILENCE_S", 60.0)
-    monkeypatch.setattr(follower._client, "watch", delayed_watch)
+    monkeypatch.setattr("wgmap_cluster.log.etcd.watcher.SILENCE_S", 60.0)
+    monkeypatch.setattr(watcher._client, "watch", delayed_watch)
     listings = late.stats()["etcd_listings"]
-    follower.list_again()
-    await eventually(lambda: late.stats()["etcd_listings"] > listings and follower.is_current)
+    watcher.list_again()
+    await eventually(lambda: late.stats()["etcd_listings"] > listings and watcher.is_current)
     await two.commit("ms1", b"meanwhile")
     if with_snapshots:
         await two.compact()
@@ -255,13 +257,15 @@ async def test_a_watch_that_falls_behind_a_compaction_lists_again(
     assert late.stats()["snapshots_installed"] == with_snapshots
 
 
-async def test_of_two_snapshot_writers_one_wins_and_nothing_is_left_over(two: Cluster) -> None:
+async def test_only_one_of_two_concurrent_snapshots_succeeds_and_no_stale_chunks_remain(
+    two: Cluster,
+) -> None:
     await asyncio.gather(*(two.commit("ms1", b"%d" % number) for number in range(600)))
     await two.settled()
     results = await asyncio.gather(*(log.take_snapshot() for log in two.logs.values()))
     assert sorted(results) == [False, True]
-    pieces = (await two.ctl("get", "--prefix", "--keys-only", f"{two.prefix}snapshots/")).split()
-    assert len(pieces) == 600 // 50
+    chunks = (await two.ctl("get", "--prefix", "--keys-only", f"{two.prefix}snapshots/")).split()
+    assert len(chunks) == 600 // 50
     await two.stop("ms2")
     await two.start("ms2")
     await two.settled()
@@ -287,21 +291,21 @@ async def test_a_removed_server_applies_and_writes_nothing_more(two: Cluster) ->
 
 
 async def list_with_stale_answers(cluster: Cluster, name: str, stale: list[keys.Summary]) -> None:
-    """Make a server list the log while etcd repeats former answers, and wait for its new watch."""
-    follower = cluster.logs[name]._follower
-    read_summary = follower._read_summary
+    """Make a server reread the log from stale etcd responses, and wait for its new watch."""
+    watcher = cluster.logs[name]._watcher
+    read_summary = watcher._read_summary
 
     async def read() -> keys.Summary:
         return stale.pop() if stale else await read_summary()
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(follower, "_read_summary", read)
-        follower.list_again()
-        await eventually(lambda: not stale and (follower.is_current or follower.loss))
+        patch.setattr(watcher, "_read_summary", read)
+        watcher.list_again()
+        await eventually(lambda: not stale and (watcher.is_current or watcher.loss))
 
 
-async def test_stale_answers_stop_no_server(two: Cluster) -> None:
-    stale = await two.logs["ms2"]._follower._read_summary()
+async def test_stale_etcd_responses_do_not_stop_a_server(two: Cluster) -> None:
+    stale = await two.logs["ms2"]._watcher._read_summary()
     await two.commit("ms2", b"one")
     await list_with_stale_answers(two, "ms2", 3 * [stale])
     for name in two.logs:
@@ -316,14 +320,14 @@ async def test_a_request_that_a_watch_delivers_again_is_handled_once(two: Cluste
         return b"done"
 
     two.logs["ms2"].on_asked(answer)
-    stale = await two.logs["ms2"]._follower._read_summary()
+    stale = await two.logs["ms2"]._watcher._read_summary()
     await two.logs["ms1"].ask("ms2", b"first")
     await list_with_stale_answers(two, "ms2", [stale])
     await two.logs["ms1"].ask("ms2", b"second")
     assert handled == [b"first", b"second"]
 
 
-async def test_a_wrong_digit_in_the_saved_position_stops_no_server(two: Cluster) -> None:
+async def test_a_corrupt_saved_log_position_does_not_stop_a_server(two: Cluster) -> None:
     await two.commit("ms2", b"one")
     await two.stop("ms2")
     path = two.base / "ms2" / position.NAME
@@ -333,9 +337,11 @@ async def test_a_wrong_digit_in_the_saved_position_stops_no_server(two: Cluster)
     await two.commit("ms2", b"two")
 
 
-async def test_an_unreadable_entry_stops_its_readers_and_marks_no_loss(two: Cluster) -> None:
+async def test_an_unreadable_entry_stops_the_servers_but_is_not_recorded_as_data_loss(
+    two: Cluster,
+) -> None:
     log = two.logs["ms1"]
-    request = log._keys.append(keys.new_entry_key(0), [], log._follower.position)
+    request = log._keys.append(keys.new_entry_key(0), [], log._watcher.position)
     request.success[-1].request_put.value = b"of another format"
     await log._client.transact(request)
     await eventually(lambda: len(two.failures) == 2)
@@ -344,7 +350,9 @@ async def test_an_unreadable_entry_stops_its_readers_and_marks_no_loss(two: Clus
 
 
 @pytest.mark.slow
-async def test_a_server_that_writes_but_hears_nothing_does_not_lead(two: Cluster) -> None:
+async def test_a_server_that_can_write_but_receives_no_messages_loses_the_leadership(
+    two: Cluster,
+) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(two.logs["ms1"], "on_message", lambda *_: None)
         await eventually(lambda: two.logs["ms2"].status().leader == "ms2")
@@ -386,7 +394,7 @@ async def test_a_restored_etcd_stops_all_servers_until_the_right_data_is_back(
     two: Cluster, tmp_path: Path
 ) -> None:
     await two.commit("ms2", b"old")
-    await two.stop("ms2")  # It never sees what is lost.
+    await two.stop("ms2")  # It never receives the entries that the restore loses.
     await asyncio.to_thread(two.etcd.save_snapshot, tmp_path / "old")
     await two.commit("ms1", b"new")
     await asyncio.to_thread(two.etcd.save_snapshot, tmp_path / "new")
@@ -404,7 +412,7 @@ async def test_a_restored_etcd_stops_all_servers_until_the_right_data_is_back(
 
 
 @pytest.mark.slow
-async def test_a_restarted_server_notices_a_loss_that_new_entries_have_hidden(
+async def test_a_restarted_server_detects_lost_entries_whose_indices_were_reused(
     two: Cluster, tmp_path: Path
 ) -> None:
     await two.stop("ms2")
@@ -420,7 +428,7 @@ async def test_a_restarted_server_notices_a_loss_that_new_entries_have_hidden(
 
 
 @pytest.mark.slow
-async def test_a_full_quota_stops_writes_but_not_reads(tmp_path: Path) -> None:
+async def test_a_full_etcd_storage_quota_stops_writes_but_not_reads(tmp_path: Path) -> None:
     flags = [f"--quota-backend-bytes={2 * 1024 * 1024}"]
     with EtcdCluster.on_loopback(tmp_path / "etcd", 1, flags) as etcd:
         async with running(tmp_path, etcd) as two, writing(two):
@@ -429,7 +437,7 @@ async def test_a_full_quota_stops_writes_but_not_reads(tmp_path: Path) -> None:
             await eventually(lambda: "etcd's quota is full" in two.problems("ms1"))
             assert await two.logs["ms1"].read_barrier() is not None
             assert "space exceeded" in (await two.logs["ms1"].propose(b"full", 0.5)).reason
-            # The advice of that problem:
+            # Follow the advice in the problem's message:
             await two.ctl("del", "filler")
             await asyncio.to_thread(etcd.compact)
             await two.ctl("defrag")
@@ -446,7 +454,7 @@ async def _has_room(etcd: EtcdCluster) -> bool:
 
 
 @pytest.mark.slow
-async def test_an_expired_certificate_is_named_and_a_new_one_needs_no_restart(
+async def test_an_expired_certificate_is_reported_and_its_renewal_needs_no_restart(
     two: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(diagnosis, "PROBE_INTERVAL_S", 0.2)
@@ -466,7 +474,9 @@ async def test_an_expired_certificate_is_named_and_a_new_one_needs_no_restart(
     await eventually(lambda: not two.problems("ms1"))
 
 
-async def test_a_user_without_rights_is_told_so(tmp_path: Path, shared_etcd: EtcdCluster) -> None:
+async def test_missing_permissions_of_the_etcd_user_are_reported(
+    tmp_path: Path, shared_etcd: EtcdCluster
+) -> None:
     cluster = Cluster(tmp_path, 1, shared_etcd)
     cluster.settings = cluster.settings.model_copy(update={"prefix": "/other/"})
     await cluster.start()
@@ -477,10 +487,10 @@ async def test_a_user_without_rights_is_told_so(tmp_path: Path, shared_etcd: Etc
         await cluster.stop()
 
 
-async def test_a_write_that_meets_a_change_of_etcds_users_is_repeated(
+async def test_a_write_that_races_with_a_change_of_etcd_users_is_retried(
     two: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The race is rare, so its error is injected."""
+    """Inject etcd's error for an outdated auth revision, because the real race is rare."""
     transact = Connection.transact
     errors = ["etcdserver: revision of auth store is old"]
 

@@ -36,7 +36,9 @@ def probe(server: Server, tmp_path: Path) -> Probe:
     return running
 
 
-def test_a_stopped_responder_is_not_ready(server: Server, probe: Probe) -> None:
+def test_a_server_with_a_paused_responder_is_live_but_not_ready(
+    server: Server, probe: Probe
+) -> None:
     with paused(server.pids()["responder"]):
         wait_until(lambda: probe.ready().get("responder") is False, "the responder is missed")
         assert probe.get("/health/live")[0] == 200
@@ -45,7 +47,9 @@ def test_a_stopped_responder_is_not_ready(server: Server, probe: Probe) -> None:
 
 
 @pytest.mark.slow
-def test_killed_parts_come_back_and_so_does_readiness(server: Server, probe: Probe) -> None:
+def test_a_killed_responder_or_replica_is_restarted_and_the_server_is_ready_again(
+    server: Server, probe: Probe
+) -> None:
     for name in ("responder", "replica"):
         old = server.pids()[name]
         kill(old)
@@ -54,7 +58,9 @@ def test_killed_parts_come_back_and_so_does_readiness(server: Server, probe: Pro
 
 
 @pytest.mark.slow
-def test_what_is_done_is_counted(server: Server, probe: Probe, tmp_path: Path) -> None:
+def test_metrics_count_the_lookups_received_and_the_peers_enrolled(
+    server: Server, probe: Probe, tmp_path: Path
+) -> None:
     admin = ["--socket", str(tmp_path / "admin.sock")]
     add = ["peer", "add", "a1", "--prefix", "10.66.1.0/24", "--control-address", "127.0.0.31"]
     assert wgmap([*admin, *add]) == 0

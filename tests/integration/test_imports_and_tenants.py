@@ -16,7 +16,7 @@ from support.processes.replica import ReplicaProcess
 from support.waiting import TIMEOUT_S
 from wgmap.errors import ExitCode
 from wgmap.wg.keys import PrivateKey
-from wgmap_cluster.state_dir import make_keys
+from wgmap_cluster.runtime.state_dir import make_keys
 
 PEER = "127.0.0.7"
 
@@ -93,7 +93,7 @@ async def registered(replica: ReplicaProcess, nonce: int, ttl: int = 60) -> int:
 
 
 @pytest.mark.drill
-async def test_ten_thousand_peers_over_a_real_log(tmp_path: Path) -> None:
+async def test_importing_ten_thousand_peers_enrols_all_and_is_idempotent(tmp_path: Path) -> None:
     async with server(tmp_path / "ms1") as replica:
         file = inventory(tmp_path / "peers.jsonl", 10_000)
         assert (await good(replica, "peer", "import", file))["enrolled"] == 10_000
@@ -108,7 +108,7 @@ async def test_ten_thousand_peers_over_a_real_log(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_drill(tmp_path: Path) -> None:
+async def test_a_restore_on_a_new_server_can_be_finished_after_a_crash(tmp_path: Path) -> None:
     """Back up, restore on a new server, kill it during the restore, and finish the restore."""
     file = tmp_path / "wgmap.backup"
     names = tmp_path / "revoked"
@@ -151,7 +151,7 @@ async def test_drill(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_who_took_a_backup_is_in_the_audit_trail(tmp_path: Path) -> None:
+async def test_the_audit_trail_records_each_backup_with_its_operator(tmp_path: Path) -> None:
     operator = PrivateKey.generate().public
     async with server(tmp_path / "ms1") as replica:
         make_keys(tmp_path / "ms1" / "state")
@@ -174,7 +174,7 @@ async def _restoring(replica: ReplicaProcess) -> None:
 
 
 @pytest.mark.slow
-async def test_a_reader_that_stops_does_not_stop_the_server(tmp_path: Path) -> None:
+async def test_a_client_that_stops_reading_does_not_block_the_server(tmp_path: Path) -> None:
     async with server(tmp_path / "ms1") as replica:
         await good(replica, "peer", "import", inventory(tmp_path / "peers.jsonl", 3000))
         writers = []
@@ -193,7 +193,9 @@ async def test_a_reader_that_stops_does_not_stop_the_server(tmp_path: Path) -> N
 
 @pytest.mark.slow
 @pytest.mark.parametrize("tenant", ["acme", *drill("default")])
-async def test_tenants_over_a_real_log(tmp_path: Path, tenant: str) -> None:
+async def test_a_tenants_changed_overlay_survives_a_kill_and_restart(
+    tmp_path: Path, tenant: str
+) -> None:
     async with server(tmp_path / "ms1") as replica:
         await good(replica, "tenant", "add", "acme")
         await good(replica, "tenant", "set", tenant, "--overlay", "172.16.0.0/12")

@@ -74,19 +74,19 @@ def ask(server: Server, path: str, **query: str) -> Any:
 
 
 def applied(server: Server) -> int:
-    """Return the index of the last entry of the log."""
+    """Return the index of the last entry in the replicated log."""
     index: int = ask(server, "status")["servers"][0]["applied_index"]
     return index
 
 
 def present(server: Server) -> list[int]:
-    """Return the numbers of the peers that have a mapping."""
+    """Return the numbers of the test peers whose mapping is still registered."""
     eids = {number: prefix(number).partition("/")[0] for number in range(PEERS)}
     return [n for n, eid in eids.items() if ask(server, "resolve", eid=eid)["found"]]
 
 
 def written_registrations(server: Server) -> int:
-    """Count the rows of registrations in the log. Many of them may share an entry."""
+    """Count the registrations written to the log. Several may share one log entry."""
     stored = entries_in(server.state)
     rows = (row for _, entry in stored for row in entries.decode(entry).rows)
     return sum(isinstance(row, Registration) for row in rows)
@@ -115,7 +115,7 @@ def kill(server: Server) -> None:
     server.process.wait()
 
 
-def test_nobody_expires_because_the_cluster_was_down_for_hours(server: Server) -> None:
+def test_no_registration_expires_because_the_cluster_was_down_for_hours(server: Server) -> None:
     kill(server)
     # At the next start, the machine's uptime is two hours greater.
     server.prefix = ("unshare", "-T", "--boottime", "7200", "--fork", "--kill-child")
@@ -130,7 +130,7 @@ def test_nobody_expires_because_the_cluster_was_down_for_hours(server: Server) -
 
 
 @pytest.mark.skipif(not LONG, reason="waits for a real grace: make test-long SUITE=guarantees")
-def test_a_peer_that_does_not_come_back_expires_after_its_grace_and_nobody_else(
+def test_only_a_peer_that_stops_renewing_expires_after_the_grace_period(
     server: Server,
 ) -> None:
     lives = range(PEERS // 2)
@@ -142,8 +142,8 @@ def test_a_peer_that_does_not_come_back_expires_after_its_grace_and_nobody_else(
 
 
 @pytest.mark.skipif(not LONG, reason="waits for a real grace: make test-long SUITE=guarantees")
-def test_nobody_expires_because_the_leader_was_suspended(server: Server) -> None:
-    """All processes pause together and then continue, as when their machine is suspended."""
+def test_no_registration_expires_because_the_leader_was_suspended(server: Server) -> None:
+    """Pause and resume all server processes together, as when their machine is suspended."""
     pids = server.pids()
     with paused(*pids.values()):
         time.sleep(GRACE_S + 2 * TICK_S)  # The length of the pause is the fault.

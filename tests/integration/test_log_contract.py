@@ -1,4 +1,4 @@
-"""The contract of ``log.interface``. Every test runs on both engines, each with its real parts."""
+"""The contract of ``log.interface``. Every test runs on both engines, real Raft and real etcd."""
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
@@ -67,7 +67,7 @@ async def test_data_survives_a_restart_of_all_servers(three: Servers, from_snaps
         assert machine.indices == [*(result.index for result in results), proposal.index]
 
 
-async def test_a_restarted_server_says_that_it_replays_until_it_has_its_data(
+async def test_a_restarted_server_reports_replaying_until_its_log_is_applied(
     three: Servers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("wgmap_cluster.log.raft.node._START_APPLY_S", 0.0)  # as with a long log
@@ -84,7 +84,9 @@ async def test_a_restarted_server_says_that_it_replays_until_it_has_its_data(
     assert three.machines[name].commands == commands
 
 
-async def test_three_servers_apply_alike_from_leader_and_follower(three: Servers) -> None:
+async def test_all_servers_apply_proposals_of_leader_and_follower_in_the_same_order(
+    three: Servers,
+) -> None:
     leader = await three.leader()
     follower = three.follower()
     done = await asyncio.gather(
@@ -98,14 +100,16 @@ async def test_three_servers_apply_alike_from_leader_and_follower(three: Servers
     assert all(commands == first for commands in others)
 
 
-async def test_the_result_is_what_apply_returned_on_the_proposing_server(three: Servers) -> None:
+async def test_a_proposal_returns_the_result_of_apply_on_the_proposing_server(
+    three: Servers,
+) -> None:
     await (await three.leader()).propose(b"one")
     follower = three.follower()
     proposal = await follower.propose(b"two")
     assert (proposal.outcome, proposal.result) == (Outcome.APPLIED, 2)
 
 
-async def test_a_read_on_a_follower_sees_what_was_acknowledged_before(three: Servers) -> None:
+async def test_a_read_on_a_follower_sees_all_previously_acknowledged_writes(three: Servers) -> None:
     leader = await three.leader()
     follower = three.follower()
     name = three.name_of(follower)
@@ -117,7 +121,7 @@ async def test_a_read_on_a_follower_sees_what_was_acknowledged_before(three: Ser
         assert b"%d" % number in three.machines[name].commands
 
 
-async def test_servers_answer_one_another_outside_the_log(three: Servers) -> None:
+async def test_servers_exchange_requests_and_replies_without_log_entries(three: Servers) -> None:
     first = three.logs["ms1"]
     second = three.logs["ms2"]
 
@@ -138,7 +142,7 @@ async def test_servers_answer_one_another_outside_the_log(three: Servers) -> Non
     assert (await first.propose(b"on it goes")).outcome is Outcome.APPLIED
 
 
-async def test_another_server_takes_over_and_nothing_is_lost(three: Servers) -> None:
+async def test_leader_failover_loses_no_acknowledged_write(three: Servers) -> None:
     leader = await three.leader()
     for number in range(10):
         assert (await leader.propose(b"%d" % number)).outcome is Outcome.APPLIED
@@ -152,7 +156,7 @@ async def test_another_server_takes_over_and_nothing_is_lost(three: Servers) -> 
     assert [machine.commands for machine in three.machines.values()] == [wanted] * 3
 
 
-async def test_a_note_reaches_the_other_servers(three: Servers) -> None:
+async def test_a_status_note_of_one_server_reaches_the_other_servers(three: Servers) -> None:
     three.logs["ms1"].publish(b"applied 7")
     others = (three.logs["ms2"], three.logs["ms3"])
     await eventually(lambda: all(o.status().others["ms1"].note == b"applied 7" for o in others))
@@ -168,7 +172,7 @@ async def test_a_command_has_a_size_limit(three: Servers) -> None:
     assert {proposal.outcome for proposal in done} == {Outcome.APPLIED}
 
 
-async def test_without_a_quorum_nothing_is_confirmed(three: Servers) -> None:
+async def test_no_read_or_write_is_confirmed_without_a_quorum(three: Servers) -> None:
     leader = await three.leader()
     name = three.name_of(leader)
     await three.lose_quorum(keep=name)
@@ -184,7 +188,7 @@ async def test_without_a_quorum_nothing_is_confirmed(three: Servers) -> None:
     assert three.machines[name].commands in ([b"again"], [b"perhaps", b"again"])
 
 
-async def test_callers_are_not_left_waiting_by_a_stop(three: Servers) -> None:
+async def test_stopping_the_log_ends_pending_reads_and_proposals(three: Servers) -> None:
     leader = await three.leader()
     name = three.name_of(leader)
     await three.lose_quorum(keep=name)
@@ -216,7 +220,7 @@ async def test_a_server_stops_at_an_entry_that_it_cannot_apply(
     assert (await three.logs[old].propose(b"x")).outcome is Outcome.NOT_APPLIED
 
 
-async def test_decisions_survive_races_and_a_release_without_the_rules(
+async def test_acknowledged_state_survives_races_and_a_replay_without_the_decision_rules(
     unstarted: Servers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     servers = unstarted

@@ -65,7 +65,7 @@ def counted(server: Server) -> Counter[str]:
 
 
 def receive(sources: Sources, is_complete: Callable[[Answers], bool]) -> Answers:
-    """Collect the server's answers until they are complete."""
+    """Collect the responder's replies until all expected ones have arrived."""
     answers: Answers = []
 
     def poll() -> bool:
@@ -76,7 +76,7 @@ def receive(sources: Sources, is_complete: Callable[[Answers], bool]) -> Answers
     return answers
 
 
-def test_who_asks_once_does_not_wait_for_a_flood_of_another(
+def test_a_single_lookup_is_not_queued_behind_another_peers_flood(
     server: Server, sources: Sources
 ) -> None:
     flood = address(1)
@@ -100,8 +100,8 @@ def test_who_asks_once_does_not_wait_for_a_flood_of_another(
     assert counters["shed.later"] == 0
 
 
-def test_lookups_come_before_new_registers(server: Server, sources: Sources) -> None:
-    """Refreshes are not compared, because they count as lookups once their barrier is done.
+def test_lookups_have_priority_over_new_registrations(server: Server, sources: Sources) -> None:
+    """Skip registration refreshes, which count as lookups once their read barrier is done.
 
     tests/unit/cluster/responder/test_backlog.py checks the order of all classes.
     """
@@ -145,7 +145,9 @@ def datagram(kind: str, number: int, again: int) -> bytes:
     return request(prefix(7), nonce=nonce, refresh=refresh)
 
 
-def test_every_class_counts_what_it_sheds(server: Server, sources: Sources) -> None:
+def test_each_priority_class_counts_its_own_dropped_requests(
+    server: Server, sources: Sources
+) -> None:
     flood = address(5)
     sent = 2000
     with paused(server.pids()["responder"]):

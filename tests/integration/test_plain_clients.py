@@ -55,7 +55,7 @@ def xtr(server: Server, number: int, prefix: IPNetwork, *, sha: str = "sha1") ->
     return Xtr(at(number), prefix, SECRET, server.address)
 
 
-def test_two_sites_find_each_other_and_follow_a_move(server: Server) -> None:
+def test_two_lisp_sites_resolve_each_other_also_after_a_locator_change(server: Server) -> None:
     with xtr(server, 41, SITE1) as site1, xtr(server, 42, SITE2) as site2:
         assert site1.register()
         assert site2.register()
@@ -75,7 +75,7 @@ def test_two_sites_find_each_other_and_follow_a_move(server: Server) -> None:
 
 
 @pytest.mark.slow
-def test_it_repeats_its_registration_with_another_nonce_each_time(server: Server) -> None:
+def test_a_plain_client_may_reregister_with_a_random_nonce_each_time(server: Server) -> None:
     """Unlike an agent's nonces, those of a plain client do not order its registrations."""
     with xtr(server, 41, SITE1) as site1, xtr(server, 42, SITE2) as site2:
         away = ipaddress.ip_address("192.0.2.41")
@@ -89,8 +89,8 @@ def test_it_repeats_its_registration_with_another_nonce_each_time(server: Server
 
 
 @pytest.mark.slow
-def test_locators_come_whole_and_in_their_order(server: Server) -> None:
-    """A multihomed site keeps its priorities and weights, in both families."""
+def test_a_map_reply_has_all_locators_in_order_with_priority_and_weight(server: Server) -> None:
+    """A multihomed site keeps its locators' priorities and weights, for IPv4 and IPv6."""
     with xtr(server, 41, SITE1) as site1, xtr(server, 42, SITE2) as site2:
         wanted = (
             locator(ipaddress.ip_address("192.0.2.9"), 2, 30),
@@ -106,7 +106,7 @@ def test_locators_come_whole_and_in_their_order(server: Server) -> None:
 
 
 @pytest.mark.slow
-def test_it_never_sees_the_key_of_an_agent(server: Server) -> None:
+def test_a_plain_client_gets_an_agents_locator_without_its_key(server: Server) -> None:
     """A locator with a key would crash the client. The agent is still notified of the lookup."""
     enrol(server, "agent", AGENT, at(49))
     with xtr(server, 41, SITE1) as site1, Xtr(at(49), AGENT, SECRET, server.address) as agent:
@@ -127,7 +127,9 @@ def test_it_never_sees_the_key_of_an_agent(server: Server) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("wrong", ["secret", "algorithm", "prefix"])
-def test_who_does_not_prove_himself_is_not_answered(server: Server, wrong: str) -> None:
+def test_an_unauthenticated_registration_is_neither_acknowledged_nor_stored(
+    server: Server, wrong: str
+) -> None:
     sha = "sha256" if wrong == "algorithm" else "sha1"
     with xtr(server, 41, SITE1, sha=sha) as site1, xtr(server, 42, SITE2) as site2:
         if wrong == "secret":
@@ -142,7 +144,7 @@ def test_who_does_not_prove_himself_is_not_answered(server: Server, wrong: str) 
 
 
 @pytest.mark.slow
-def test_what_is_unknown_is_answered_and_not_for_long(server: Server) -> None:
+def test_an_unknown_address_gets_a_negative_reply_with_a_short_ttl(server: Server) -> None:
     with xtr(server, 41, SITE1) as site1:
         assert site1.register()
         mapping = site1.look_up(ipaddress.ip_address("10.66.200.1"))

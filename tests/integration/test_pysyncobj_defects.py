@@ -1,7 +1,7 @@
 """The unmodified PySyncObj still has the defects that our Raft layer works around.
 
 If one of these fails after an upgrade, the library may have fixed that defect: read
-docs/replication.md, "Upgrading the library", before anything is removed from the layer.
+docs/internals/replication.md, "Upgrading the library", before anything is removed from the layer.
 """
 
 import os
@@ -16,7 +16,7 @@ TESTS = Path(__file__).resolve().parent.parent
 
 @pytest.mark.drill
 @pytest.mark.parametrize("proof", [f"P{number}" for number in range(1, 14)])
-def test_the_stock_library_still_has(proof: str, tmp_path: Path) -> None:
+def test_unmodified_pysyncobj_still_has_each_known_defect(proof: str, tmp_path: Path) -> None:
     environment = {**os.environ, "PYTHONPATH": str(TESTS), "TMPDIR": str(tmp_path)}
     command = [sys.executable, "-m", "support.processes.pysyncobj_defects", proof]
     done = subprocess.run(

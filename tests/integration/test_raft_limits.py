@@ -68,7 +68,7 @@ def no_descriptors() -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
-async def test_without_descriptors_nothing_is_lost_and_afterwards_all_connect_again(
+async def test_servers_reconnect_and_lose_no_entry_after_running_out_of_file_descriptors(
     three: Cluster,
 ) -> None:
     leader = await three.leader()
@@ -76,7 +76,7 @@ async def test_without_descriptors_nothing_is_lost_and_afterwards_all_connect_ag
     assert (await leader.propose(b"before")).outcome is Outcome.APPLIED
     with no_descriptors():
         for connection in _connections(three.logs[name]).values():
-            connection.abort("test")  # dialling and accepting must fail now, for a while
+            connection.abort("test")  # connect and accept must now fail for a while
         await asyncio.gather(*(leader.propose(b"%d" % number) for number in range(20)))
         assert not leader.status().others[name].connected
     await eventually(lambda: leader.status().others[name].connected)
@@ -86,7 +86,7 @@ async def test_without_descriptors_nothing_is_lost_and_afterwards_all_connect_ag
     assert three.machines[name].commands == _machine(three, leader).commands
 
 
-async def test_a_snapshot_that_cannot_be_opened_stops_the_server_with_its_name(
+async def test_a_snapshot_that_cannot_be_opened_stops_the_server_and_names_the_file(
     three: Cluster,
 ) -> None:
     leader = await three.leader()

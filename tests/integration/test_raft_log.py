@@ -1,4 +1,4 @@
-"""Features of the embedded log alone, on loopback; see also test_log_contract.py."""
+"""Features that only the embedded Raft log has, on loopback; see also test_log_contract.py."""
 
 import asyncio
 import contextlib
@@ -35,7 +35,9 @@ async def three(tmp_path: Path) -> AsyncIterator[Cluster]:
 
 
 @pytest.mark.parametrize("name", ["ms1", "ms3"], ids=["it listens", "it dials"])
-async def test_both_ends_know_that_a_disk_was_wiped(three: Cluster, name: str) -> None:
+async def test_both_servers_report_a_connection_refused_because_of_a_wiped_disk(
+    three: Cluster, name: str
+) -> None:
     witness = three.logs["ms2"]
     await eventually(lambda: witness.status().others[name].connected)
     await three.stop(name)
@@ -47,7 +49,7 @@ async def test_both_ends_know_that_a_disk_was_wiped(three: Cluster, name: str) -
     await eventually(lambda: three.logs[name].status().others["ms2"].refusal == wiped)
 
 
-async def test_a_removed_server_knows_it_until_it_is_added_again(three: Cluster) -> None:
+async def test_a_removed_server_reports_its_removal_until_it_is_added_again(three: Cluster) -> None:
     leader = await three.leader()
     member = next(member for member in three.members if three.logs[member.name] is not leader)
     name = member.name
@@ -65,7 +67,7 @@ async def test_a_removed_server_knows_it_until_it_is_added_again(three: Cluster)
     assert not three.logs[name].status().removed
 
 
-async def test_a_server_with_a_wiped_disk_comes_back_only_as_a_new_one(
+async def test_a_server_with_a_wiped_disk_rejoins_only_as_a_new_member(
     three: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     leader = await three.leader()
@@ -87,7 +89,7 @@ async def test_a_server_with_a_wiped_disk_comes_back_only_as_a_new_one(
     assert not three.logs[name].status().removed, "it has only replayed its predecessor's removal"
 
 
-async def test_figures_tell_what_the_log_does(three: Cluster) -> None:
+async def test_log_statistics_report_leadership_indices_and_fsync_time(three: Cluster) -> None:
     leader = await three.leader()
     follower = three.follower()
     before = leader.stats()
@@ -122,7 +124,7 @@ async def test_figures_tell_what_the_log_does(three: Cluster) -> None:
     assert leader.stats() == {}
 
 
-async def test_a_frame_that_makes_no_sense_costs_its_connection_and_nothing_else(
+async def test_a_malformed_frame_only_closes_its_connection(
     three: Cluster,
 ) -> None:
     """A server with a bug or a wrong version must not crash the others."""
@@ -147,7 +149,7 @@ async def test_leadership_is_handed_over_without_losing_a_proposal(three: Cluste
     assert await three.leader() is three.logs[await handing] is not leader
 
 
-async def test_leadership_goes_to_the_server_that_is_named(three: Cluster) -> None:
+async def test_leadership_is_transferred_to_the_requested_server(three: Cluster) -> None:
     leader = await three.leader()
     name = next(name for name, log in three.logs.items() if log is not leader)
     assert await leader.hand_over(name) == name
@@ -160,7 +162,7 @@ async def test_leadership_goes_to_the_server_that_is_named(three: Cluster) -> No
     ("versions", "further", "talks", "too_old"),
     [
         ([2, 2], [], True, None),
-        ([2, 3], [], True, None),  # a later version that still speaks to ours
+        ([2, 3], [], True, None),  # a later release that still supports our protocol version
         ([1, 7], ["what it adds"], True, None),
         ([3, 4], [], False, "ms1"),
         ([1, 1], [], False, "ms2"),
@@ -168,7 +170,7 @@ async def test_leadership_goes_to_the_server_that_is_named(three: Cluster) -> No
         (["1", "1"], [], False, None),
     ],
 )
-async def test_servers_of_two_versions_talk_where_there_is_one_that_both_read(
+async def test_servers_connect_only_if_they_share_a_protocol_version(
     versions: object, further: list[object], talks: bool, too_old: str | None, tmp_path: Path
 ) -> None:
     """During a rolling upgrade, either server may have the later version."""
@@ -191,7 +193,9 @@ async def test_servers_of_two_versions_talk_where_there_is_one_that_both_read(
     await log.stop()
 
 
-async def test_a_server_that_knows_nothing_of_the_others_is_not_let_in(three: Cluster) -> None:
+async def test_a_connection_with_a_malformed_greeting_or_wrong_server_names_is_closed(
+    three: Cluster,
+) -> None:
     address, port = three.members[0].address.rsplit(":", 1)
     for greeting in (
         b"\x80\x04\x95garbage",
@@ -212,7 +216,7 @@ async def test_a_server_that_knows_nothing_of_the_others_is_not_let_in(three: Cl
 
 
 class FullDisk(Disk):
-    """Fails every sync once ``full`` is set."""
+    """A disk on which every fsync fails once ``full`` is set."""
 
     full = False
 
@@ -237,7 +241,9 @@ class FullFile(OutFile):
         self._file.close()
 
 
-async def test_a_failure_is_reported_once_and_nothing_hangs(tmp_path: Path) -> None:
+async def test_a_disk_failure_is_reported_once_and_ends_all_pending_proposals(
+    tmp_path: Path,
+) -> None:
     failures: list[LogError] = []
     disk = FullDisk()
     member = loopback_members(1)
@@ -271,17 +277,17 @@ async def test_ipv6_addresses_work(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("address", ["ms1.example:4343", "::1:4343", "10.0.0.1", "[10.0.0.1]:1"])
-def test_only_literals_are_addresses(address: str, tmp_path: Path) -> None:
+def test_a_member_address_must_be_an_ip_literal(address: str, tmp_path: Path) -> None:
     with pytest.raises(LogError, match="ms1"):
         RaftLog("ms1", [Member("ms1", address)], tmp_path, ListMachine())
 
 
-async def test_a_server_dials_again_when_its_device_was_gone(
+async def test_a_server_reconnects_after_its_network_interface_was_missing(
     three: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A failed attempt to bind to the device must not end the reconnection loop."""
+    """A failure to bind to the network interface must not end the reconnection loop."""
     leader = await three.leader()
-    transport = three.logs["ms3"]._transport  # it dials both others
+    transport = three.logs["ms3"]._transport  # it connects to both others
     assert isinstance(transport, MeshTransport)
     attempts: list[str] = []
 

@@ -59,7 +59,9 @@ async def more(cluster: ProcessCluster, count: int) -> None:
     await eventually(lambda: len(cluster.acknowledged) >= goal)
 
 
-async def test_kill_9_one_after_another_and_all_at_once(busy: ProcessCluster) -> None:
+async def test_killing_servers_singly_and_all_at_once_loses_no_acknowledged_write(
+    busy: ProcessCluster,
+) -> None:
     rng = random.Random(1)
     async with writing(busy):
         for round_number in range(8):
@@ -88,7 +90,9 @@ async def test_kill_9_one_after_another_and_all_at_once(busy: ProcessCluster) ->
         ),
     ],
 )
-async def test_kill_9_in_the_middle_of(file: str, call: str, busy: ProcessCluster) -> None:
+async def test_a_kill_during_a_snapshot_or_compaction_loses_no_acknowledged_write(
+    file: str, call: str, busy: ProcessCluster
+) -> None:
     """A server is killed at a system call of a snapshot, a compaction or a snapshot's install."""
     victim = busy.servers[1]
     path = victim.state_dir / file
@@ -119,7 +123,7 @@ async def _logs_begin_behind(cluster: ProcessCluster, down: ServerProcess) -> No
                 await more(cluster, 20)
 
 
-async def test_a_stopped_leader_comes_back_without_a_lie(busy: ProcessCluster) -> None:
+async def test_a_paused_leader_serves_no_stale_read_after_it_resumes(busy: ProcessCluster) -> None:
     leader = await busy.leader()
     others = [server for server in busy.servers if server is not leader]
     async with writing(busy, each=2):
@@ -148,7 +152,7 @@ async def test_a_stopped_leader_comes_back_without_a_lie(busy: ProcessCluster) -
         ("write", "ENOSPC", "cannot write: No space left on device"),
     ],
 )
-async def test_a_bad_disk_ends_the_server_and_loses_nothing(
+async def test_a_disk_error_stops_the_server_and_loses_no_acknowledged_write(
     call: str, error: str, text: str, tmp_path: Path
 ) -> None:
     async with ProcessCluster(tmp_path, 3) as cluster:
@@ -176,7 +180,7 @@ async def test_a_bad_disk_ends_the_server_and_loses_nothing(
         ("raft.wal.new", "rename", "EIO", "cannot replace: Input/output error"),
     ],
 )
-async def test_a_disk_that_fails_in_a_snapshot_or_a_compaction_ends_the_server_and_loses_nothing(
+async def test_a_disk_error_in_a_snapshot_or_compaction_stops_the_server_without_data_loss(
     helper: str, call: str, error: str, text: str, tmp_path: Path
 ) -> None:
     async with ProcessCluster(tmp_path, 3, **BUSY) as cluster:
@@ -197,7 +201,7 @@ async def test_a_disk_that_fails_in_a_snapshot_or_a_compaction_ends_the_server_a
 
 
 @needs_strace
-async def test_a_leader_whose_disk_blocks_is_replaced_and_what_it_says_later_is_true(
+async def test_a_leader_blocked_in_fsync_is_replaced_and_its_late_replies_are_correct(
     tmp_path: Path,
 ) -> None:
     """The blocked fsync stops the leader's event loop, so another server is elected."""
@@ -233,7 +237,7 @@ async def _leader_among(servers: list[ServerProcess]) -> str | None:
 
 
 @needs_strace
-async def test_a_single_server_with_a_bad_disk_acknowledges_only_what_is_synced(
+async def test_a_single_server_with_a_failing_disk_acknowledges_only_synced_writes(
     tmp_path: Path,
 ) -> None:
     async with ProcessCluster(tmp_path, 1) as cluster:
@@ -249,7 +253,7 @@ async def test_a_single_server_with_a_bad_disk_acknowledges_only_what_is_synced(
 
 
 @needs_strace
-async def test_a_slow_disk_is_slow_and_nothing_else(tmp_path: Path) -> None:
+async def test_a_slow_disk_loses_no_acknowledged_write(tmp_path: Path) -> None:
     async with ProcessCluster(tmp_path, 3) as cluster:
         victim = cluster.servers[0]
         await victim.kill()
@@ -260,7 +264,9 @@ async def test_a_slow_disk_is_slow_and_nothing_else(tmp_path: Path) -> None:
         await cluster.require_nothing_lost()
 
 
-async def test_a_corrupt_middle_stops_the_start_with_file_and_offset(tmp_path: Path) -> None:
+async def test_corruption_inside_the_wal_fails_the_start_and_names_file_and_offset(
+    tmp_path: Path,
+) -> None:
     async with ProcessCluster(tmp_path, 1) as cluster:
         (server,) = cluster.servers
         for _ in range(30):
@@ -277,7 +283,7 @@ async def test_a_corrupt_middle_stops_the_start_with_file_and_offset(tmp_path: P
 
 
 class Touch:
-    """Unpickling this object creates a file."""
+    """An exploit payload: unpickling this object creates a file."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -286,7 +292,9 @@ class Touch:
         return (Path.touch, (self._path,))
 
 
-async def test_a_pickle_on_the_port_runs_nothing(busy: ProcessCluster, tmp_path: Path) -> None:
+async def test_a_malicious_pickle_sent_to_the_raft_port_executes_no_code(
+    busy: ProcessCluster, tmp_path: Path
+) -> None:
     trap = tmp_path / "pwned"
     exploit = pickle.dumps(Touch(trap))
     pickle.loads(exploit)

@@ -56,7 +56,9 @@ def kept_by_replicas(state: State) -> int:
     return len(state.version_floors) + len(state.audit)
 
 
-async def test_register_lookup_and_revoke(replica: ReplicaProcess) -> None:
+async def test_a_replica_serves_the_registration_lookup_and_revocation_of_a_peer(
+    replica: ReplicaProcess,
+) -> None:
     client = await replica.attach()
     await client.until(lambda: client.state.cluster.id)
     await enrol(replica)
@@ -77,7 +79,9 @@ async def test_register_lookup_and_revoke(replica: ReplicaProcess) -> None:
 
 
 @pytest.mark.slow
-async def test_what_was_acknowledged_survives_kill_and_restart(replica: ReplicaProcess) -> None:
+async def test_an_acknowledged_registration_survives_a_kill_and_restart(
+    replica: ReplicaProcess,
+) -> None:
     client = await replica.attach()
     await enrol(replica)
     assert (await client.propose(register(PEER, 7, "10.66.1.0/24"))).applied
@@ -97,7 +101,7 @@ async def test_what_was_acknowledged_survives_kill_and_restart(replica: ReplicaP
 
 
 @pytest.mark.slow
-async def test_operators_see_the_state_while_the_replica_restarts(
+async def test_the_api_still_lists_peers_while_the_replica_restarts(
     replica: ReplicaProcess,
 ) -> None:
     client = await replica.attach()
@@ -133,7 +137,7 @@ async def problem(replica: ReplicaProcess) -> str:
 
 
 @pytest.mark.slow
-async def test_sigterm_ends_it_cleanly(replica: ReplicaProcess) -> None:
+async def test_the_replica_exits_cleanly_on_sigterm(replica: ReplicaProcess) -> None:
     client = await replica.attach()
     assert await replica.terminate() == 0
     assert not replica.admin.exists()
@@ -142,7 +146,9 @@ async def test_sigterm_ends_it_cleanly(replica: ReplicaProcess) -> None:
 
 
 @pytest.mark.slow
-async def test_a_damaged_log_is_one_line_and_an_exit_code(replica: ReplicaProcess) -> None:
+async def test_a_damaged_log_gives_a_one_line_error_and_exit_code_74(
+    replica: ReplicaProcess,
+) -> None:
     client = await replica.attach()
     await enrol(replica)
     await client.close()
@@ -160,7 +166,7 @@ async def test_a_damaged_log_is_one_line_and_an_exit_code(replica: ReplicaProces
 
 
 @pytest.mark.slow
-async def test_a_wrong_configuration_is_named(tmp_path: Path) -> None:
+async def test_an_unknown_configuration_key_is_named_with_exit_code_2(tmp_path: Path) -> None:
     replica = ReplicaProcess(tmp_path)
     replica.config.write_text('[server]\nname = "ms1"\nstate_dir = "x"\nunknown = 1\n')
     replica.start()
@@ -170,7 +176,9 @@ async def test_a_wrong_configuration_is_named(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_a_burst_of_registrations_of_many_peers(replica: ReplicaProcess) -> None:
+async def test_a_burst_of_registrations_from_many_peers_is_fully_applied(
+    replica: ReplicaProcess,
+) -> None:
     client = await replica.attach()
     for number in range(1, 31):
         body = {
@@ -187,7 +195,9 @@ async def test_a_burst_of_registrations_of_many_peers(replica: ReplicaProcess) -
 
 
 @pytest.mark.slow
-async def test_the_operators_status(replica: ReplicaProcess) -> None:
+async def test_status_shows_a_single_server_as_the_authoritative_leader(
+    replica: ReplicaProcess,
+) -> None:
     client = await replica.attach()
     status = await ask(replica, "GET", "status")
     assert status["leader"] == "ms1"

@@ -1,4 +1,4 @@
-"""The API, the command and the web UI below a path of a real nginx with the guide's settings."""
+"""The API, CLI and web UI under a URL path of a real nginx, configured as in the guide."""
 
 import asyncio
 import sys
@@ -53,7 +53,7 @@ async def proxy(tmp_path: Path) -> AsyncIterator[Opened]:
         for number in (1, 2):
             await opened.cluster.apply(enrol(f"a{number}", number, f"10.66.1.{number}/32"))
         port = free_port()
-        guide = pages.read("servers").partition("```nginx\n")[2].partition("```")[0]
+        guide = pages.read("operate/servers").partition("```nginx\n")[2].partition("```")[0]
         guide = guide.replace("https://192.0.2.1:8443", opened.url)
         (tmp_path / "nginx.conf").write_text(CONFIG.format(port=port, guide=guide))
         options = "-p", str(tmp_path), "-e", "stderr", "-c", "nginx.conf"
@@ -66,7 +66,7 @@ async def proxy(tmp_path: Path) -> AsyncIterator[Opened]:
             await nginx.wait()
 
 
-async def test_a_single_event_arrives(proxy: Opened) -> None:
+async def test_the_proxy_forwards_a_single_streamed_event_without_buffering(proxy: Opened) -> None:
     async with (
         asyncio.timeout(TIMEOUT_S),
         proxy.session(proxy.tokens["read"]) as session,
@@ -76,12 +76,12 @@ async def test_a_single_event_arrives(proxy: Opened) -> None:
         assert (await stream.content.readuntil(b"late")).endswith(b"late")
 
 
-async def test_the_largest_id_token_reaches_the_server(proxy: Opened) -> None:
+async def test_the_proxy_forwards_an_id_token_of_the_maximum_size(proxy: Opened) -> None:
     _, problem = await proxy.ask("GET", "/wgmap/v1/whoami", "x" * MAX_ID_TOKEN_BYTES)
     assert problem["detail"] == "needs a valid bearer token"
 
 
-async def test_links_stay_below_the_path(proxy: Opened) -> None:
+async def test_api_links_keep_the_proxys_path_prefix(proxy: Opened) -> None:
     async with proxy.session(proxy.tokens["read"]) as session:
         async with session.get("/wgmap/v1/peers?limit=1") as page:
             assert str(page.links["next"]["url"]).startswith(f"{proxy.url}/wgmap/v1/peers?")
@@ -90,20 +90,22 @@ async def test_links_stay_below_the_path(proxy: Opened) -> None:
             assert urljoin(document.url.path, server["url"]) == "/wgmap/"
 
 
-async def test_the_command_passes_over_a_server_that_is_down(proxy: Opened, tmp_path: Path) -> None:
+async def test_the_cli_fails_over_from_a_server_that_is_down(proxy: Opened, tmp_path: Path) -> None:
     options = f"--server={proxy.url}/down,{proxy.url}/wgmap/", f"--ca={tmp_path}/tls.crt"
     ended = await wgmap(None, *options, "peer", "list", WGMAP_TOKEN=proxy.tokens["read"])
     assert "a2" in ended.out, ended.err
 
 
-async def test_the_proxys_limit_on_requests_is_named(proxy: Opened, tmp_path: Path) -> None:
+async def test_a_request_too_large_for_the_proxy_names_the_nginx_setting(
+    proxy: Opened, tmp_path: Path
+) -> None:
     client = Client(url_targets([f"{proxy.url}/wgmap"], tmp_path / "tls.crt"))
     with pytest.raises(ConfigError, match="client_max_body_size"):
         await asyncio.to_thread(client.change, "PUT", "/v1/policy", {"text": "#" * (1 << 20)})
 
 
 @needs_browser
-async def test_the_web_ui_starts_and_turns_pages(proxy: Opened) -> None:
+async def test_the_web_ui_loads_and_paginates_behind_the_proxy(proxy: Opened) -> None:
     def second_peer() -> object:
         with browser(1280, 900, "--ignore-certificate-errors") as window:
             window.open(f"{proxy.url}/wgmap/")

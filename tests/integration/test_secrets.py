@@ -69,7 +69,7 @@ def ask(api: Api, path: str, body: bytes | None = None) -> str:
     return text
 
 
-def test_a_shared_secret_is_shown_nowhere(api: Api, tmp_path: Path) -> None:
+def test_a_lisp_shared_secret_appears_in_no_output(api: Api, tmp_path: Path) -> None:
     enrol(tmp_path)
     bad = {"name": "x2", "prefixes": ["10.0.0.1/8"], "lisp_key": SECRET, "control_address": 7}
     outputs = [ask(api, path) for path in PATHS]
@@ -82,7 +82,9 @@ def test_a_shared_secret_is_shown_nowhere(api: Api, tmp_path: Path) -> None:
     assert not [text for text in outputs if SECRET in text or api.token in text]
 
 
-def test_a_backup_with_secrets_says_so(api: Api, tmp_path: Path) -> None:
+def test_the_backup_command_warns_when_the_file_contains_shared_secrets(
+    api: Api, tmp_path: Path
+) -> None:
     file = tmp_path / "backup"
     done = wgmap(tmp_path, "backup", str(file))
     assert "ARE in it" not in done.stderr
@@ -93,7 +95,9 @@ def test_a_backup_with_secrets_says_so(api: Api, tmp_path: Path) -> None:
     assert api.token.encode() not in file.read_bytes()
 
 
-def test_nobody_else_may_open_what_a_server_writes(api: Api, tmp_path: Path) -> None:
+def test_other_users_cannot_open_a_servers_state_directory_or_admin_socket(
+    api: Api, tmp_path: Path
+) -> None:
     enrol(tmp_path)
     state = api.server.state
     assert state.stat().st_mode & 0o077 == 0  # This protects all files inside.
@@ -104,7 +108,7 @@ def test_nobody_else_may_open_what_a_server_writes(api: Api, tmp_path: Path) -> 
         other.connect(("127.0.0.2", int(api.url.rpartition(":")[2])))  # it listens where configured
 
 
-def test_keys_are_private_from_their_first_moment(tmp_path: Path) -> None:
+def test_key_files_are_created_with_owner_only_permissions(tmp_path: Path) -> None:
     config = tmp_path / "server.toml"
     config.write_text(f'[server]\nname = "ms1"\nstate_dir = "{tmp_path}/keys"\nendpoints = ["::1"]')
     assert wgmap_server(["init", "--config", str(config), "--no-start"]) == 0

@@ -26,7 +26,8 @@ from wgmap_cluster.cli import sign_in
 
 ROOT = Path(__file__).parents[2]
 WGMAP = Path(sys.executable).with_name("wgmap")
-ONLY_LOOPBACK = "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"  # Its pages want fonts.
+# The provider's pages load external fonts.
+ONLY_LOOPBACK = "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"
 WHOAMI = "return import('./api.js').then((api) => api.get('/v1/whoami'))"
 RENEWAL = "JSON.parse(sessionStorage['wgmap-renewal'])"
 SIGNED_OUT = "body:not(:has(#sign-out)) #provider"  # only after the reload
@@ -44,7 +45,7 @@ class Site(NamedTuple):
 
 @pytest.fixture
 async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
-    """The server starts first, and so must recover from a provider that was down."""
+    """Start the server before the OIDC provider, so it must recover from a provider outage."""
     (tmp_path / "provider").mkdir()
     files = tls.make(tmp_path / "provider")
     issuer = f"https://127.0.0.1:{free_port()}"
@@ -150,7 +151,7 @@ def one_failure(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("one_failure")
-async def test_a_stranger_at_the_same_address_prevents_no_sign_in(
+async def test_a_rate_limited_client_at_the_same_address_does_not_block_a_sign_in(
     site: Site, page: Browser
 ) -> None:
     statuses = [(await site.server.ask("GET", "/v1/whoami", "wrong"))[0] for _ in range(2)]
@@ -165,7 +166,9 @@ def sign_in_as_ada(site: Site, page: Browser) -> None:
     page.says("#own-tenant", "acme")
 
 
-async def test_signing_out_ends_the_copies_of_a_tab(site: Site, page: Browser) -> None:
+async def test_signing_out_also_ends_the_session_in_duplicated_browser_tabs(
+    site: Site, page: Browser
+) -> None:
     await asyncio.to_thread(renew_after_signing_out, site, page)
 
 
@@ -181,7 +184,7 @@ def renew_after_signing_out(site: Site, page: Browser) -> None:
         sign_in.current_token([])
 
 
-async def test_another_site_cannot_steer_a_tab_that_it_has_opened(
+async def test_another_website_loses_its_handle_to_a_web_ui_tab_that_it_opened(
     site: Site, page: Browser
 ) -> None:
     await asyncio.to_thread(page.open, f"{site.issuer}/unknown")

@@ -1,4 +1,4 @@
-"""Admin operations on three real logs: any server serves them, and any may die meanwhile."""
+"""Admin operations on three real servers: any of them serves one, and any may fail meanwhile."""
 
 import asyncio
 import json
@@ -18,7 +18,7 @@ from wgmap.errors import ChangedError, UnavailableError
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin.api.peers import Enrolment, Import, PeerChange
 from wgmap_cluster.admin.api.root import AdminApi
-from wgmap_cluster.admin.api.route import Pieces
+from wgmap_cluster.admin.api.route import Chunks
 from wgmap_cluster.admin.backup import Head, read
 from wgmap_cluster.log.interface import Outcome
 from wgmap_cluster.log.raft.log import RaftLog
@@ -134,22 +134,24 @@ async def imported(trio: Trio, name: str, count: int) -> None:
 
 
 async def backup_of(api: AdminApi) -> list[bytes]:
-    return [piece async for piece in api.backups.take_backup(WHO)]
+    return [chunk async for chunk in api.backups.take_backup(WHO)]
 
 
-async def body(pieces: list[bytes], *revoked: str, half: asyncio.Event | None = None) -> Pieces:
-    """Yield the body of a restore request; ``half`` is set before its middle piece."""
+async def body(chunks: list[bytes], *revoked: str, half: asyncio.Event | None = None) -> Chunks:
+    """Yield the body of a restore request; ``half`` is set before its middle chunk."""
     yield json.dumps({"digest": "d" * 64, "revoke": revoked}).encode() + b"\n"
-    for number, piece in enumerate(pieces):
-        if number == len(pieces) // 2 and half is not None:
+    for number, chunk in enumerate(chunks):
+        if number == len(chunks) // 2 and half is not None:
             half.set()
-        yield piece
+        yield chunk
 
 
-async def test_a_backup_from_a_follower_has_what_the_leader_acknowledged(trio: Trio) -> None:
+async def test_a_backup_from_a_follower_has_all_writes_that_the_leader_acknowledged(
+    trio: Trio,
+) -> None:
     await imported(trio, await trio.leader(), 300)
     backup = await backup_of(trio.apis[await trio.follower()])
-    assert sum(piece.count(b"\xa4p299") for piece in backup) > 0
+    assert sum(chunk.count(b"\xa4p299") for chunk in backup) > 0
 
 
 async def test_a_follower_without_a_quorum_reports_no_leader(trio: Trio) -> None:
@@ -164,8 +166,8 @@ async def test_a_backup_without_a_quorum_is_not_confirmed(trio: Trio) -> None:
     last = await trio.follower()
     await imported(trio, last, 3)
     await trio.stop(*(name for name in list(trio.logs) if name != last))
-    pieces = await backup_of(trio.apis[last])
-    head, *_ = read(pieces)
+    chunks = await backup_of(trio.apis[last])
+    head, *_ = read(chunks)
     assert isinstance(head, Head)
     assert (head.confirmed, head.index) == (False, trio.machines[last].index)
 
@@ -193,7 +195,9 @@ async def test_a_restore_survives_the_death_of_the_leader(trio: Trio, other: Tri
     assert [(row["action"], row["server"]) for row in rows] == [("restore", via)]
 
 
-async def test_two_who_restore_the_same_at_once(trio: Trio, other: Trio) -> None:
+async def test_two_concurrent_restores_of_one_backup_succeed_and_are_audited_once(
+    trio: Trio, other: Trio
+) -> None:
     await imported(trio, await trio.leader(), 1000)
     backup = await backup_of(trio.apis[await trio.leader()])
     names = [await other.leader(), await other.follower()]
@@ -204,7 +208,7 @@ async def test_two_who_restore_the_same_at_once(trio: Trio, other: Trio) -> None
     assert actions == ["backup", "restore"], "it is restored once"
 
 
-async def test_changes_on_condition_from_two_servers(trio: Trio) -> None:
+async def test_only_one_of_several_concurrent_conditional_changes_succeeds(trio: Trio) -> None:
     await imported(trio, await trio.leader(), 1)
     leader = trio.apis[await trio.leader()]
     revision = leader.peers.show_peer("p0")["revision"]

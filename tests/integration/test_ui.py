@@ -22,8 +22,10 @@ from wgmap_cluster.cli.main import main as wgmap
 from wgmap_cluster.state.rows import Role
 
 MANY = 100_000
-# Returns the sizes in bytes of all answers about peers that the page has loaded.
-PEER_ANSWER_SIZES = """
+REPOSITORY = Path(__file__).parents[2]
+STAFF_VIEWS = ["fleet", "tenants", "peers", "invitations", "rules", "audit", "contacts", "cluster"]
+# Returns the sizes in bytes of all responses about peers that the page has loaded.
+PEER_RESPONSE_SIZES = """
 return performance.getEntriesByType("resource")
   .filter((entry) => entry.name.includes("/v1/peers"))
   .map((entry) => entry.decodedBodySize);
@@ -31,11 +33,14 @@ return performance.getEntriesByType("resource")
 REQUESTED_PATHS = """
 return performance.getEntriesByType("resource").map((entry) => new URL(entry.name).pathname);
 """
+EVENT_SUBJECTS = """
+return [...document.querySelectorAll(".timeline .detail b")].map((subject) => subject.textContent);
+"""
 CLIPBOARD = ["clipboardReadWrite", "clipboardSanitizedWrite"]
 ESCAPE = "\ue00c"
 SEARCH = "input[type=search]"
 INSECURE = "--ignore-certificate-errors"  # The certificate is self-signed.
-SHUT_MEANWHILE = """
+CLOSE_PANEL_WHILE_LOADING = """
     const [how, name] = arguments;
     return import("./panel.js").then((panel) => {
         const read = panel[how]({ name, tenant: "default" });
@@ -55,8 +60,8 @@ SELECTED_TEXT = """
 const { value, selectionStart, selectionEnd } = document.getElementById("draft");
 return value.slice(selectionStart, selectionEnd);
 """
-# Records each request, and loses the answer to the first change after the server has made it.
-LOSE_AN_ANSWER = """
+# Records each request, and drops the response to the first POST after the server has applied it.
+DROP_A_RESPONSE = """
 const original = window.fetch;
 let isLost = false;
 window.sent = [];
@@ -68,8 +73,8 @@ window.fetch = async (path, options) => {
   throw new TypeError("lost");
 };
 """
-# The server's answers about a device get a command, in the text or also in a value.
-ADD_A_COMMAND = """
+# Injects a PostUp command into responses about a device: into the config, or also into a field.
+INJECT_POSTUP = """
 const honest = window.fetch;
 window.fetch = async (path, options) => {
   const response = await honest(path, options);
@@ -167,13 +172,15 @@ def open_berlin(window: Browser) -> None:
 
 
 @pytest.mark.drill
-def test_a_hundred_thousand_peers(window: Browser, tmp_path: Path) -> None:
+def test_a_hundred_thousand_peers_are_searched_without_loading_the_whole_list(
+    window: Browser, tmp_path: Path
+) -> None:
     with opened(window, tmp_path, MANY) as server:
-        window.says("h1", "90,004 of 100,004 hosts online")
+        window.says("h1", "90,004 of 100,004 peers online")
         window.go("peers")
         wait_for_count(window, "100,004 peers, and 1 revoked")
         assert window.count("tbody tr") <= 200
-        sizes = window.until(lambda: window.run(PEER_ANSWER_SIZES), "the sizes of the answers")
+        sizes = window.until(lambda: window.run(PEER_RESPONSE_SIZES), "the sizes of the answers")
         assert 0 < max(sizes) < MANY * 2, "the page loads some rows, and never the whole list"
         for text in ("cpe-099999", "10.65.134.159"):
             search(window, text)
@@ -185,17 +192,15 @@ def test_a_hundred_thousand_peers(window: Browser, tmp_path: Path) -> None:
         wait_for_count(window, "0 peers")
         window.says(".empty", "No peers to show")
         leave_search(window)
-        window.go("mappings")
-        search(window, "192.0.2.22")
-        wait_for_count(window, "1 mapping")
-        window.says("tbody tr", "cpe-hamburg-02")
+        window.go("peers", peer="default/cpe-hamburg-02")
+        window.says("#panel .card", "192.0.2.22")
         server.do("enrol new-one 77")
         window.go("peers")
         search(window, "new-")
         wait_for_count(window, "1 peer")
 
 
-def test_rows_come_as_one_scrolls(window: Browser, tmp_path: Path) -> None:
+def test_scrolling_loads_the_next_page_of_rows(window: Browser, tmp_path: Path) -> None:
     with opened(window, tmp_path, 1000):
         window.go("peers")
         window.until(lambda: window.count("tbody tr") >= 60, "a page")
@@ -205,13 +210,18 @@ def test_rows_come_as_one_scrolls(window: Browser, tmp_path: Path) -> None:
         assert names == sorted(set(names))
 
 
-def test_filters_and_the_choice_of_a_tenant(window: Browser, tmp_path: Path) -> None:
+def test_peers_are_filtered_by_state_tag_address_and_tenant(
+    window: Browser, tmp_path: Path
+) -> None:
     with opened(window, tmp_path, 10) as server:
-        window.says("h1", "13 of 14 hosts online")
+        window.says("h1", "13 of 14 peers online")
         window.click("[data-figure=offline]")
         wait_for_rows(window, "cpe-000009,default")
-        window.choose("#online", "online or not")
-        window.choose("#kind", "any kind")
+        assert window.count("tbody .chip") == 1, "one state for a peer"
+        window.says("tbody time", "years ago")
+        window.choose("#state", "online")
+        window.says(row("router-office"), "onlinerouter-office.wgmap")
+        window.says(row("router-office"), "public")
         window.choose("#state", "revoked")
         wait_for_rows(window, "build-farm-7,default")
         window.choose("#state", "any state")
@@ -231,9 +241,9 @@ def test_filters_and_the_choice_of_a_tenant(window: Browser, tmp_path: Path) -> 
         window.go("fleet")
         window.says("#warnings", "The pool of tenant globex")
         window.type("#tenant", "acme\ue007")
-        window.says("h1", "0 of 4 hosts online")
+        window.says("h1", "0 of 4 peers online")
         assert not window.count("#warnings *")
-        window.click("[data-figure=never_joined]")
+        window.click("[data-figure=never_connected]")
         wait_for_rows(
             window, "cpe-9,acme", "cpe-10,acme", "router-office,acme", f"{LONG_NAME},acme"
         )
@@ -245,7 +255,7 @@ def test_filters_and_the_choice_of_a_tenant(window: Browser, tmp_path: Path) -> 
         assert not window.count("img")
 
 
-def test_a_thousand_tenants_are_searched_and_pages_have_addresses(
+def test_a_thousand_tenants_are_searchable_and_the_url_keeps_the_filters(
     window: Browser, tmp_path: Path
 ) -> None:
     with opened(window, tmp_path, 10) as server:
@@ -266,18 +276,18 @@ def test_a_thousand_tenants_are_searched_and_pages_have_addresses(
         wait_for_value(window, "#order", "peers")
 
         window.go("peers", tenant="default")
-        window.choose("#online", "offline")
+        window.choose("#state", "offline")
         window.click(row("cpe-000009"))
-        assert window.address().endswith("?tenant=default&online=false&peer=default/cpe-000009")
+        assert window.address().endswith("?tenant=default&status=offline&peer=default/cpe-000009")
         window.reload()
         wait_for_rows(window, "cpe-000009,default")
-        window.says("#panel .facts", "last seen2023-11-1")
+        assert window.attribute("#panel time", "title").startswith("2023-11-1")
 
         window.go("audit", search="enrol berlin")  # A thousand rows are newer.
         wait_for_count(window, "1 change")
 
 
-def test_tenants_groups_and_tokens_are_made_and_counts_agree(
+def test_tenants_groups_and_tokens_are_created_and_all_views_agree_on_the_peer_count(
     window: Browser, tmp_path: Path
 ) -> None:
     client = Client(tmp_path / "admin.sock")
@@ -325,7 +335,7 @@ def _add_and_change_a_tenant(window: Browser) -> None:
     submit(window, "mueller is resumed")
 
 
-def test_a_change_of_tags_first_shows_the_pairs_that_it_cuts(
+def test_a_tag_change_previews_the_peer_pairs_that_lose_access(
     window: Browser, tmp_path: Path
 ) -> None:
     client = Client(tmp_path / "admin.sock")
@@ -347,7 +357,7 @@ def test_a_change_of_tags_first_shows_the_pairs_that_it_cuts(
             window.says(row("cpe-berlin-01"), text)
 
 
-def test_an_edit_does_not_overwrite_that_of_another(window: Browser, tmp_path: Path) -> None:
+def test_an_edit_does_not_overwrite_a_concurrent_edit(window: Browser, tmp_path: Path) -> None:
     with opened(window, tmp_path, 5, refusals=(409, 412)) as server:
         open_berlin(window)
         window.click("#edit")
@@ -370,7 +380,7 @@ def test_an_edit_does_not_overwrite_that_of_another(window: Browser, tmp_path: P
             assert text in window.text("#panel .facts")
 
 
-def test_a_tenant_does_its_daily_work_and_sees_nothing_else(
+def test_a_tenant_manages_its_peers_and_sees_no_other_tenant_or_server(
     window: Browser, tmp_path: Path
 ) -> None:
     with ui_server(tmp_path / "admin.sock", 5) as server:
@@ -379,7 +389,7 @@ def test_a_tenant_does_its_daily_work_and_sees_nothing_else(
             window.troubles()
             window.open(server.url)
             window.type("dialog[open] #token", server.do("token operate 1") + "\ue007")
-            window.says("h1", "0 of 4 hosts online")
+            window.says("h1", "0 of 4 peers online")
             window.says("#own-tenant", "acme")
             _invite_and_withdraw(window)
             _suspend_resume_and_delete(window)
@@ -428,7 +438,7 @@ def _suspend_resume_and_delete(window: Browser) -> None:
     window.says(row("router-office", "acme"), "suspended")
     window.click("#resume")
     submit(window, "router-office is resumed")
-    window.says("#panel .status", "enrolled")
+    window.says("#panel .status", "never connected")
     window.click("#delete")
     window.type("#sure", "router-office")
     submit(window, "router-office is deleted")
@@ -459,7 +469,7 @@ def test_a_row_keeps_the_focus_while_the_list_changes(window: Browser, tmp_path:
         server.do("enrol one-more 78")
         wait_for_count(window, "11 peers, and 1 revoked")
         window.keys(ESCAPE)
-        window.until(lambda: not window.is_displayed("#panel"), "the panel shuts")
+        window.until(lambda: not window.is_displayed("#panel"), "the panel closes")
         window.wait_for_focus(row("router-office"))
         window.keys("k")
         window.wait_for_focus(row("one-more"))
@@ -473,7 +483,9 @@ def test_a_row_keeps_the_focus_while_the_list_changes(window: Browser, tmp_path:
         window.wait_for_focus(row("one-more another-one"))  # The newest is above it.
 
 
-def test_a_server_is_lost_and_found(window: Browser, tmp_path: Path) -> None:
+def test_a_server_outage_and_its_recovery_show_in_health_and_timeline(
+    window: Browser, tmp_path: Path
+) -> None:
     with opened(window, tmp_path, 50) as server:
         window.says("#health", "healthy")
         server.do("lose ms3")
@@ -487,7 +499,9 @@ def test_a_server_is_lost_and_found(window: Browser, tmp_path: Path) -> None:
         window.wait_for('.timeline [data-event="reachable"]')
 
 
-def test_the_hour_is_asked_for_once_and_then_what_is_new(window: Browser, tmp_path: Path) -> None:
+def test_charts_fetch_the_history_once_and_then_only_new_samples(
+    window: Browser, tmp_path: Path
+) -> None:
     sizes = """
         const all = performance.getEntriesByType("resource");
         return all.filter((one) => one.name.includes("/v1/history?after=") && one.responseEnd)
@@ -497,14 +511,14 @@ def test_the_hour_is_asked_for_once_and_then_what_is_new(window: Browser, tmp_pa
     with opened(window, tmp_path, 5):
         window.go("cluster")
         window.says('[data-chart="peer_notification_p99_s"] h3', "Peer notification, p99 and p50")
-        answers = window.until(lambda: window.run(sizes), "one more look")
+        answers = window.until(lambda: window.run(sizes), "the next poll")
         # A sample has about 300 bytes, and a slow machine collects several between two requests.
         assert max(answers) < 20_000, "some samples, not 720"
         drawn = window.attribute(line, "d")
         assert drawn.count("L") > 100, "the hour is still there"
 
 
-def test_revoke_needs_the_name(window: Browser, tmp_path: Path) -> None:
+def test_revoking_a_peer_requires_typing_its_name(window: Browser, tmp_path: Path) -> None:
     with opened(window, tmp_path, 50):
         open_berlin(window)
         window.click("#revoke")
@@ -520,13 +534,13 @@ def test_revoke_needs_the_name(window: Browser, tmp_path: Path) -> None:
         window.says("#panel .chip", "revoked")
         assert not window.count("#revoke")
         for how in ("refresh", "open"):
-            window.run(SHUT_MEANWHILE, how, "cpe-berlin-01")
-            assert not window.is_displayed("#panel"), "what is read does not open it again"
+            window.run(CLOSE_PANEL_WHILE_LOADING, how, "cpe-berlin-01")
+            assert not window.is_displayed("#panel"), "a late response does not reopen the panel"
         window.wait_for_focus(row("cpe-berlin-01"))
         window.keys("\ue007")
         window.says("#panel .chip", "revoked")
         window.keys(ESCAPE)
-        window.until(lambda: not window.is_displayed("#panel"), "the panel shuts")
+        window.until(lambda: not window.is_displayed("#panel"), "the panel closes")
         window.says("tbody tr .chip.bad", "revoked")
         window.go("fleet")
         window.wait_for('.timeline [data-event="revoked"]')
@@ -535,7 +549,7 @@ def test_revoke_needs_the_name(window: Browser, tmp_path: Path) -> None:
         window.keys("t")
 
 
-def test_contacts_are_a_live_map(window: Browser, tmp_path: Path) -> None:
+def test_the_contacts_map_updates_live_and_filters_by_peer(window: Browser, tmp_path: Path) -> None:
     with opened(window, tmp_path, 50) as server:
         window.go("contacts")
         window.wait_for('.map [data-peer="router-office"]')
@@ -554,7 +568,9 @@ def test_contacts_are_a_live_map(window: Browser, tmp_path: Path) -> None:
         window.says(".map .empty", "No notifications to or about nobody")
 
 
-def test_a_peers_contacts_from_its_panel_and_back(window: Browser, tmp_path: Path) -> None:
+def test_a_peers_panel_and_its_contacts_map_link_to_each_other(
+    window: Browser, tmp_path: Path
+) -> None:
     with opened(window, tmp_path, 50):
         window.go("peers")
         window.click(row("router-office"))
@@ -575,7 +591,7 @@ def apply_policy(folder: Path, text: str, tenant: str = "default") -> None:
     Client(folder / "admin.sock").change("PUT", f"/v1/policy?tenant={tenant}", {"text": text})
 
 
-def test_a_policy_is_written_compared_applied_and_explained(
+def test_a_policy_is_validated_diffed_and_applied_and_its_verdicts_are_explained(
     window: Browser, tmp_path: Path
 ) -> None:
     with opened(window, tmp_path, 5, refusals=(400, 412)) as server:
@@ -642,7 +658,7 @@ def test_a_tenant_changes_only_its_own_policy(window: Browser, tmp_path: Path) -
 
 
 def scan(window: Browser, client: Client, folder: Path) -> str:
-    """Compare the code on the screen with the text and the server; return the private key."""
+    """Compare the QR code on the screen with the text and the server; return the private key."""
     window.wait_for("#code")
     window.shot(folder / "screen.png")
     file = qr_codes.decode(folder / "screen.png")
@@ -679,7 +695,7 @@ def rekey_with_a_long_file(window: Browser, client: Client) -> None:
 
 
 @qr_codes.needs_decoder
-def test_a_device_gets_a_file_whose_key_stays_in_the_browser(
+def test_a_device_gets_a_config_whose_private_key_stays_in_the_browser(
     window: Browser, tmp_path: Path
 ) -> None:
     client = Client(tmp_path / "admin.sock")
@@ -689,7 +705,7 @@ def test_a_device_gets_a_file_whose_key_stays_in_the_browser(
         group = {"name": "access", "prefixes": ["10.66.128.0/24"], "address": "192.0.2.100"}
         gateway_key = str(PrivateKey.generate().public)
         client.change("POST", "/v1/groups", group | {"gateway_key": gateway_key, "exit": True})
-        window.run(LOSE_AN_ANSWER + ADD_A_COMMAND)
+        window.run(DROP_A_RESPONSE + INJECT_POSTUP)
         window.click("#add-device")
         window.type("#name", "phone1")
         window.click("#exit")
@@ -727,7 +743,7 @@ def test_a_device_gets_a_file_whose_key_stays_in_the_browser(
         window.says("dialog", "lacks the line PrivateKey")
 
 
-def test_the_bytes_of_a_tenant_and_of_a_device(window: Browser, tmp_path: Path) -> None:
+def test_traffic_usage_is_shown_for_a_tenant_and_a_device(window: Browser, tmp_path: Path) -> None:
     client = Client(tmp_path / "admin.sock")
     with opened(window, tmp_path, 0) as server:
         group = {"name": "access", "prefixes": ["10.66.128.0/24"], "address": "192.0.2.100"}
@@ -739,7 +755,12 @@ def test_the_bytes_of_a_tenant_and_of_a_device(window: Browser, tmp_path: Path) 
         server.do("usage d1")
         window.go("tenants")
         window.click('[data-key="default"]')
-        window.says("#usage", "1.5 KiB in, 3 GiB out")
+        window.says("#usage", "gateway, for devices1.5 KiB in, 3 GiB out")
+        window.says("#billable", "2 KiB in, 3 GiB out")
+        assert not re.search("other|5 MiB", window.text("#usage"))
+        links = window.attributes("#guide, #usage a", "href")
+        pages = [urlsplit(link).path.removeprefix("/wgmap/wgmap/blob/main/") for link in links]
+        assert [(REPOSITORY / page).is_file() for page in pages] == [True, True]
         window.go("peers")
         window.click(row("d1"))
         window.says("#panel", "7 B in, 2 KiB out, as reported by its gateway")
@@ -766,17 +787,61 @@ def test_a_tenant_adds_its_first_devices_on_a_shared_gateway(
             window.open("about:blank")
 
 
-def test_a_page_that_may_only_look(window: Browser, tmp_path: Path) -> None:
+def test_a_shared_gateways_peers_are_in_no_list_event_or_count(
+    window: Browser, tmp_path: Path
+) -> None:
+    client = Client(tmp_path / "admin.sock")
+    gateway = {"name": "edge", "address": "192.0.2.100", "key": str(PrivateKey.generate().public)}
+    phone = {"name": "phone", "tenant": "acme", "key": str(PrivateKey.generate().public)}
+    with opened(window, tmp_path, 0) as server:
+        server.do("tenants")
+        client.change("PATCH", "/v1/tenants/acme", {"domain": "acme.example"})
+        client.change("POST", "/v1/gateways", gateway)
+        client.change("POST", "/v1/devices", phone)
+        client.change("POST", "/v1/peers/cpe-9/suspend?tenant=acme", {})
+        server.do("drop edge-1 1")
+        server.do("drop phone 1")
+        assert len(client.get("/v1/peers?tenant=acme")) == 8, "the API still lists them"
+
+        window.go("fleet", tenant="acme")
+        for _ in ("from the stream", "from the list of recent events"):
+            window.says('.timeline [data-event="offline"]', "phone last seen 3 hours ago")
+            subjects = window.run(EVENT_SUBJECTS)
+            assert not [subject for subject in subjects if subject.startswith("edge")]
+            window.reload()
+        window.says("h1", "0 of 5 peers online")
+        window.says(".figures", "0online1offline3never connected1suspended0revoked")
+        window.says("#sum", "5 peers: 4 hosts, 1 device and 0 groups.")
+        window.says("#tenant-facts", "peers5 of at most")
+        window.click("[data-figure=offline]")
+        wait_for_rows(window, "phone,acme")
+        window.says(row("phone", "acme"), "phone.acme.example")
+        window.choose("#state", "any state")
+        wait_for_count(window, "5 peers")
+        window.choose("#kind", "shared gateways")
+        wait_for_rows(window, "edge,acme", "edge-1,acme", "edge-2,acme")
+
+        window.go("tenants")
+        window.choose("#order", "most offline")
+        window.says('tr:first-child[data-key="acme"] [data-label=Offline]', "1")
+        window.go("fleet")
+        window.says("h1", "4 of 10 peers online")
+        window.go("cluster")
+        window.says(".figures", "10peers")
+
+
+def test_a_read_only_ui_offers_no_changes(window: Browser, tmp_path: Path) -> None:
     with opened(window, tmp_path, 5, "--read-only"):
         open_berlin(window)
         assert window.attributes("#panel .actions button", "id") == ["contacts", "history"]
         assert not window.count("#invite, #add-device, #add-group, [data-view=tokens]")
+        assert window.attributes("nav a", "data-view") == STAFF_VIEWS
         window.go("rules")
         window.says("#policy", "There is no policy")
         assert not window.count("#policy button")
 
 
-def test_the_link_works_once_and_the_tab_survives_a_reload(window: Browser, tmp_path: Path) -> None:
+def test_the_sign_in_link_works_once_and_survives_a_reload(window: Browser, tmp_path: Path) -> None:
     socket = tmp_path / "admin.sock"
     with ui_server(socket, 5), proxied(socket) as proxy:
         try:
@@ -811,7 +876,7 @@ def test_a_new_link_for_the_same_port_works_in_the_old_tab(window: Browser, tmp_
             window.open("about:blank")
 
 
-def test_on_a_phone(tmp_path: Path) -> None:
+def test_views_fit_a_phone_screen_without_horizontal_scrolling(tmp_path: Path) -> None:
     with browser(500, 900) as window:
         size = {"width": 390, "height": 844, "deviceScaleFactor": 1, "mobile": True}
         window.devtools("Emulation.setDeviceMetricsOverride", size)
@@ -830,7 +895,6 @@ def test_on_a_phone(tmp_path: Path) -> None:
             for view, content in (
                 ("tenants", "tbody tr"),
                 ("cluster", ".line"),
-                ("mappings", "tbody tr"),
                 ("contacts", "tbody tr"),
             ):
                 _assert_fits_a_phone(window, view, content)
@@ -851,9 +915,9 @@ def test_over_tls_a_token_is_asked_for(tmp_path: Path) -> None:
         assert wgmap(["--socket", str(tmp_path / "admin.sock"), *ENROL]) == 0
         window.devtools("Network.enable", {})
         window.devtools("Network.setBlockedURLs", {"urls": ["*/dom.js"]})
-        window.open(api.url)  # The page loads itself again, because a script is missing.
+        window.open(api.url)  # The page reloads, because a script is missing.
         window.devtools("Network.setBlockedURLs", {"urls": []})
-        window.type("dialog[open] #token", ESCAPE)  # it is asked for again
+        window.type("dialog[open] #token", ESCAPE)  # The dialog reopens.
         window.type("dialog[open] #token", "wrong\ue007")
         window.says("dialog .outcome.bad", "wrong, revoked or expired")
         window.type("dialog[open] #token", api.token + "\ue007")
@@ -865,7 +929,7 @@ def test_over_tls_a_token_is_asked_for(tmp_path: Path) -> None:
         assert api.token not in api.server.output()
 
 
-def test_a_signed_tenant_shows_its_faults_and_names_the_commands(
+def test_a_signed_tenant_shows_missing_proofs_and_refers_to_cli_commands(
     window: Browser, tmp_path: Path
 ) -> None:
     with opened(window, tmp_path, 50):

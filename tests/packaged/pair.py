@@ -1,4 +1,4 @@
-"""A shared gateway in the site, set up as docs/shared-gateways.md says, and its tenants.
+"""A shared gateway in the site, set up as docs/customers/shared-gateways.md says, and its tenants.
 
     web1       192.0.2.11    seat 1, under the package's units
     gw2        192.0.2.21    seat 2, with plain processes, because the guest has only one systemd
@@ -18,7 +18,7 @@ from packaged.site import Host, Machine, Site
 from support.waiting import wait_until
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent import paths
-from wgmap_agent.tenants.launcher import PROGRAMS
+from wgmap_agent.shared_gateway.launcher import PROGRAMS
 
 FLOATING = "192.0.2.101"
 PUBLIC = "203.0.113.53"
@@ -44,7 +44,7 @@ class Tenant:
 
     @property
     def inside(self) -> Machine:
-        """Its network namespace on web1."""
+        """The tenant's network namespace on web1."""
         return Machine(f"wgmap-tenant-{self.slot}", "")
 
     def wait_until_connected(self) -> None:
@@ -143,7 +143,7 @@ class Pair:
         return int(self.first.run(f"systemctl show --value --property=MainPID {tenant.units[0]}"))
 
     def remains(self, tenant: Tenant) -> list[str]:
-        """Return the kinds of things that web1 has of a tenant."""
+        """Return the kinds of a tenant's resources that still exist on web1."""
         run = self.first.run
         found = {
             "units": run(f"systemctl list-units --all --no-legend wgmap-tenant-*@{tenant.slot}.*"),

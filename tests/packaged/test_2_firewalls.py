@@ -39,7 +39,7 @@ def test_doctor_names_the_interface_that_a_server_must_open(site: Site) -> None:
     newcomer.run(f"wgmap-agent down --config {newcomer.directory}/agent.toml")
 
 
-def test_an_idle_host_behind_a_firewall_hears_of_a_suspension(site: Site) -> None:
+def test_an_idle_host_behind_a_firewall_is_notified_of_a_suspension(site: Site) -> None:
     web1 = site.web1
 
     def is_idle() -> bool:

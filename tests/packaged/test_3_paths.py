@@ -48,7 +48,7 @@ async def test_key_rotations_lose_no_packet(site: Site) -> None:
     assert await lost_during(site, lambda: rotate_keys(site.web1, site.web2)) == []
 
 
-def test_a_path_that_silently_drops_long_packets_is_measured(site: Site) -> None:
+def test_the_mtu_of_a_path_that_silently_drops_large_packets_is_measured(site: Site) -> None:
     with site.web2.dropping("meta length > 1400", "meta length > 1400"):
         site.renew_tunnel("direct")
         assert megabyte_arrives(site)

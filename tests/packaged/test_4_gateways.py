@@ -1,4 +1,4 @@
-"""A gateway, set up as docs/devices.md says, serves a device that has only wg-quick."""
+"""A gateway, set up as docs/customers/devices.md says, serves a device that has only wg-quick."""
 
 import re
 from dataclasses import dataclass
@@ -113,7 +113,7 @@ def test_a_policy_opens_one_port_and_closes_another(gateway: Gateway) -> None:
 
 
 @pytest.mark.usefixtures("policy")
-def test_a_connection_survives_a_failover_and_the_return(gateway: Gateway) -> None:
+def test_a_connection_survives_a_failover_and_the_failback(gateway: Gateway) -> None:
     site = gateway.site
     assert int(site.web1.run(f"sysctl -n {LIBERAL}")) == 1
     with connected(gateway.phone, site.web2, site.web2.overlay_address) as connection:

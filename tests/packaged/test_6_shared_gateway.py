@@ -28,8 +28,8 @@ from support.connections import Outcome, attempt, drain, listening, open_socket
 from support.flows import flow
 from support.waiting import TIMEOUT_S, eventually, wait_until
 from wgmap_agent import paths
-from wgmap_agent.tenants.addresses import link_of
-from wgmap_agent.tenants.files import SOCKET
+from wgmap_agent.shared_gateway.addresses import link_of
+from wgmap_agent.shared_gateway.files import SOCKET
 from wgmap_chaos.lab import observation, shell
 
 pytestmark = pytest.mark.netns
@@ -53,7 +53,7 @@ def pair(installed_site: Site) -> Pair:
 
 
 async def lost_during(tenants: Iterable[Tenant], action: Callable[[], object]) -> int:
-    """Return how many packets between devices and their hosts an action costs."""
+    """Return how many packets between devices and their hosts are lost during an action."""
     async with AsyncExitStack() as stack:
         flows = (
             flow(each.device.namespace, each.host.namespace, HOST, INTERVAL_S) for each in tenants
@@ -114,7 +114,7 @@ def test_each_device_reaches_its_own_host_on_the_kernels_wireguard(pair: Pair) -
         assert "wgm-gateway" in tenant.inside.run("ip link show type wireguard")
 
 
-def test_the_internet_needs_the_exit_but_its_names_do_not(pair: Pair) -> None:
+def test_internet_access_needs_the_exit_but_public_dns_resolution_does_not(pair: Pair) -> None:
     _, with_exit, without_exit = pair.tenants
     assert with_exit.device.reaches(PUBLIC)
     assert not without_exit.device.reaches(PUBLIC)
@@ -179,7 +179,7 @@ def test_two_routers_keep_their_lans_under_a_policy(pair: Pair) -> None:
     tenant.wait_until_connected()
 
 
-def test_root_of_a_tenant_gets_at_nothing_else(pair: Pair) -> None:
+def test_root_of_a_tenant_has_no_access_outside_that_tenant(pair: Pair) -> None:
     other, tenant, _ = pair.tenants
     enter = f"nsenter --target {pair.agent_pid(tenant)} --user --net --mount"
 
@@ -196,7 +196,7 @@ def test_root_of_a_tenant_gets_at_nothing_else(pair: Pair) -> None:
         assert not can(f"ping -c1 -W1 {address}")
 
 
-async def test_a_tenant_that_floods_and_crashes_costs_the_others_nothing(pair: Pair) -> None:
+async def test_a_tenant_that_floods_and_crashes_does_not_affect_other_tenants(pair: Pair) -> None:
     first, hostile, third = pair.tenants
 
     def attack() -> None:
@@ -234,7 +234,9 @@ async def test_an_upgrade_restarts_all_agents_and_loses_no_packet(pair: Pair) ->
     assert await lost_during(pair.tenants, upgrade) == 0
 
 
-async def test_without_servers_a_new_supervisor_removes_nothing(pair: Pair) -> None:
+async def test_a_new_supervisor_removes_no_tenant_while_the_map_servers_are_down(
+    pair: Pair,
+) -> None:
     def restart() -> None:
         pair.first.run("systemctl restart wgmap-tenants")
         wait_until(lambda: pair.status().get("problems"), "the supervisor misses the servers")
@@ -256,7 +258,7 @@ def test_the_status_names_a_tenant_whose_unit_cannot_start(pair: Pair) -> None:
     pair.wait_until_served()
 
 
-def test_a_wiped_machine_returns_and_failovers_keep_the_count(pair: Pair) -> None:
+def test_a_wiped_machine_returns_and_failovers_preserve_the_usage_counters(pair: Pair) -> None:
     def fail_over(holder: Machine) -> None:
         pair.move_to(holder)
         for tenant in pair.tenants:

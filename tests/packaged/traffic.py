@@ -45,7 +45,7 @@ def megabyte_arrives(site: Site) -> bool:
 
 
 async def lost_during(site: Site, action: Callable[[], object]) -> list[int]:
-    """Return the numbers of the packets between web1 and web2 that an action costs."""
+    """Return the sequence numbers of packets between web1 and web2 lost during an action."""
     ends = site.web1.namespace, site.web2.namespace
     async with flow(*ends, site.web2.overlay_address, INTERVAL_S) as record:
         await eventually(lambda: record.returned, "the first echo")

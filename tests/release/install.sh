@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs wgmap on a minimal system, as docs/packages.md says. It changes the system for good.
+# Installs wgmap on a minimal system, as docs/reference/packages.md says. It changes the system for good.
 #
 #   tests/release/install.sh REPOSITORY VERSION
 set -euxo pipefail

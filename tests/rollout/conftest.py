@@ -30,7 +30,7 @@ def packages() -> Path:
 
 @pytest.fixture(scope="session")
 def fleet(packages: Path) -> Iterator[Fleet]:
-    """Boot the machines, and print the durations of the playbooks at the end."""
+    """Boot the test machines, and log the duration of each playbook at the end."""
     began = time.monotonic()
     with Site() as site:
         fleet = Fleet(site, packages)
@@ -44,7 +44,7 @@ def fleet(packages: Path) -> Iterator[Fleet]:
 def pytest_runtest_makereport(
     item: pytest.Item,
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Store a test's result where its fixtures can read it."""
+    """Store a test's result in its stash, so that fixtures can react to a failure."""
     report = yield
     if report.when == "call":
         item.stash[FAILED] = report.failed
@@ -52,7 +52,7 @@ def pytest_runtest_makereport(
 
 
 @pytest.fixture(autouse=True)
-def left_in_order(request: pytest.FixtureRequest, fleet: Fleet) -> Iterator[None]:
+def recover_after_failure(request: pytest.FixtureRequest, fleet: Fleet) -> Iterator[None]:
     """Restart anything that a failed test left stopped, so that later tests stay meaningful."""
     yield
     if request.node.stash.get(FAILED, False) and not request.session.shouldfail:

@@ -51,7 +51,7 @@ T = TypeVar("T")
 
 
 class Fleet:
-    """Three map servers and a spare one, three agents."""
+    """The machines of a rollout test: three map servers, a spare server and three agents."""
 
     def __init__(
         self,
@@ -60,7 +60,7 @@ class Fleet:
         servers: Sequence[str] = (*SERVERS, SPARE),
         agents: Sequence[str] = AGENTS,
     ) -> None:
-        """Boot the machines of ``site``, which is open."""
+        """Create and boot the fleet's machines in ``site``, which must be open."""
         self.site = site
         self.packages = packages
         self.source = {"common_packages": str(packages)}  # where Ansible finds them
@@ -84,7 +84,7 @@ class Fleet:
     # -- operator actions --------------------------------------------------------------------
 
     def inventory(self) -> dict[str, Any]:
-        """Return the inventory as it is now."""
+        """Return the Ansible inventory for the fleet's current machines and variables."""
         return {
             "all": {
                 "vars": {
@@ -138,7 +138,7 @@ class Fleet:
 
     @contextlib.contextmanager
     def editing(self, name: str, file: str) -> Iterator[dict[str, Any]]:
-        """Yield a TOML file of a machine, and write it back as an editor would."""
+        """Yield a machine's parsed TOML file for editing, and write it back afterwards."""
         path = self.site.machines[name].root / file
         document = tomlkit.parse(path.read_text())
         yield document
@@ -171,11 +171,11 @@ class Fleet:
         return request(self.socket(name), {"op": "status"})
 
     def socket(self, name: str) -> Path:
-        """Return the path of an agent's socket, as seen from here."""
+        """Return the path of an agent's socket, as seen from the test process."""
         return Path(f"/proc/{self.site.init_pid(name)}/root/run/wgmap-agent/agent.sock")
 
     def property(self, name: str, unit: str, what: str) -> str:
-        """Return a property of a unit."""
+        """Return a property of a systemd unit on a machine."""
         return self.on(name, f"systemctl show -P {what} {unit}")
 
     def version(self, name: str) -> str:
@@ -188,11 +188,11 @@ class Fleet:
         return tomllib.loads((self.site.machines[name].root / file).read_text())
 
     def remains(self, name: str) -> str:
-        """Return the files, interfaces, rules and processes of wgmap on a machine, one a line."""
+        """Return the files, interfaces, rules and processes that wgmap has left on a machine."""
         return self.on(name, REMAINS, check=False)
 
     def watch(self, source: str = "a1", target: str = "a2", asker: str = "a3") -> Watching:
-        """Watch a flow between two agents, and lookups by a third; a context manager."""
+        """Return a context manager that measures a flow between agents, and a third's lookups."""
         # Until the tunnel is established, packets pass through the agents, which tests then stop.
         for name, peer in ((source, eid(target)), (target, eid(source))):
             element = f"inet wgmap_wgm-tun up4_32 {{ {peer} }}"
@@ -214,7 +214,7 @@ class Fleet:
         return self.on(name, f"bash -c {shlex.quote(script)}").split()
 
     def known_to_zsh(self, name: str) -> dict[str, str]:
-        """Return the functions by which zsh completes our programs."""
+        """Return the zsh completion function of each wgmap program on a machine."""
         script = "autoload -Uz compinit; compinit -u -D; print -l ${(kv)_comps[(I)wgmap*]}"
         found = self.on(name, f"zsh -fc {shlex.quote(script)}").split()
         return dict(zip(found[::2], found[1::2], strict=True))
@@ -241,7 +241,7 @@ class Fleet:
 
     def settle(self) -> None:
         """Wait until every server has caught up and every agent is connected to all servers."""
-        self.until(self._well, "all servers authoritative, with all agents")
+        self.until(self._is_converged, "all servers authoritative, with all agents")
         for name in self.agents:
             self.until(lambda name=name: self.agent(name)["registered"], f"{name} registered")  # type: ignore[misc]
 
@@ -255,7 +255,7 @@ class Fleet:
         with contextlib.suppress(AssertionError):
             self.settle()
 
-    def _well(self) -> bool:
+    def _is_converged(self) -> bool:
         servers = self.status()["servers"]
         return (
             sorted(entry["name"] for entry in servers) == sorted(self.servers)
@@ -273,5 +273,5 @@ def eid(name: str) -> str:
 
 
 def changed(recap: Recap, names: Iterable[str]) -> dict[str, int]:
-    """Return the changes that a playbook made on some machines."""
+    """Return how many tasks of a playbook reported a change, for each of these machines."""
     return {name: recap.changed[name] for name in names}

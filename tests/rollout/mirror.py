@@ -1,4 +1,4 @@
-"""A package mirror for machines that reach none: what a test needs beyond their common root."""
+"""A local apt mirror with the extra packages that the offline test machines need."""
 
 import shutil
 import tempfile
@@ -14,7 +14,7 @@ MIRROR = "srv/mirror"
 
 @cache
 def download() -> Path:
-    """Return a flat apt repository with ``PACKAGES`` for the suite. It is kept beside the root."""
+    """Return a flat apt repository with ``PACKAGES``, cached beside the root file system."""
     base = suites.CHOSEN.base
     mirror = base.with_name("+".join((base.name, *PACKAGES)))
     if mirror.exists():

@@ -37,7 +37,7 @@ class Recap:
         return {host for host, count in self._count("unreachable").items() if count}
 
     def changed_in(self, task: str) -> list[str]:
-        """Return the hosts that a task changed, in their order."""
+        """Return the hosts on which an Ansible task reported a change, in execution order."""
         found = []
         for section in re.split(r"^TASK \[", self.output, flags=re.MULTILINE):
             title, _, lines = section.partition("]")

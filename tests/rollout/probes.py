@@ -1,4 +1,4 @@
-"""Shell commands whose exit code says whether traffic passes."""
+"""Shell commands that probe connectivity; exit code 0 means that traffic gets through."""
 
 from rollout.fleet import Fleet
 

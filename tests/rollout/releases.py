@@ -34,7 +34,7 @@ UNUSED_S = 7 * 24 * 3600  # after which a build is deleted
 
 
 def packages() -> Path:
-    """Return the directory with both releases, which others share; raises SiteError."""
+    """Return the shared cache directory with the packages of both releases; raises SiteError."""
     cache = Path(suites.CACHE, "packages")
     cache.mkdir(parents=True, exist_ok=True)
     directory = cache / f"{suites.CHOSEN.name}-{_digest()}"

@@ -16,7 +16,7 @@ PORT = 8000
 
 @contextmanager
 def serving(fleet: Fleet) -> Iterator[None]:
-    """Serve both releases, and name the repository in the inventory in place of the directory."""
+    """Serve both releases from an apt repository, and point the inventory at it."""
     site = fleet.site
     root = site.directory / "apt"
     shutil.copytree(fleet.packages, root / "pool" / suites.CHOSEN.name)

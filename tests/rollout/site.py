@@ -34,7 +34,7 @@ REPOSITORY = Path(__file__).parents[2]
 
 @dataclass
 class Machine:
-    """One container."""
+    """One test machine: a systemd container with its own network namespace."""
 
     name: str
     address: str
@@ -45,10 +45,10 @@ class Machine:
 
 
 class Site:
-    """Containers, and the host that Ansible runs on."""
+    """The test network: the machines' containers, and the control host that runs Ansible."""
 
     def __init__(self) -> None:
-        """Create nothing yet; see ``open``."""
+        """Initialise an empty site, without creating any namespace or container yet."""
         self.directory = Path(tempfile.mkdtemp(prefix="wgmap-rollout-"))  # has the inventory
         self.prefix = f"wr{secrets.token_hex(3)}"
         self.machines: dict[str, Machine] = {}
@@ -181,7 +181,7 @@ class Site:
         }
 
     def write_inventory(self, inventory: dict[str, Any]) -> None:
-        """Write the inventory (JSON is YAML)."""
+        """Write the Ansible inventory as JSON, which is valid YAML."""
         (self.directory / "inventory.yml").write_text(json.dumps(inventory, indent=1))
 
     # -- internals ---------------------------------------------------------------------------

@@ -9,7 +9,7 @@ from rollout.commands import run
 
 SCRIPT = Path(__file__).resolve().parents[2] / "scripts/suite.sh"
 CACHE = os.environ.get("WGMAP_ROLLOUT_CACHE", "/var/cache/wgmap-rollout")
-BUILD_S = 1800  # including the first making of a root
+BUILD_S = 1800  # including the first build of a root file system
 PACKAGES = (
     "systemd-sysv",
     "dbus",
@@ -45,7 +45,7 @@ STUB_RESOLVER = "/run/systemd/resolve/stub-resolv.conf"
 
 @dataclass(frozen=True)
 class Suite:
-    """A release of a distribution."""
+    """A release of Debian or Ubuntu that the test machines run."""
 
     name: str
 
@@ -63,7 +63,7 @@ class Suite:
         return Path(run(*command, timeout_s=BUILD_S).strip())
 
     def run(self, shared: list[Path], *command: object) -> str:
-        """Run a build command on this release, in the first of the ``shared`` directories."""
+        """Run a build command on this distribution release, in the first ``shared`` directory."""
         return run(SCRIPT, "build", self.name, *shared, "--", *command, timeout_s=BUILD_S)
 
 

@@ -23,14 +23,14 @@ ssl.create_default_context(cafile=certificates).wrap_socket(connection, server_h
 """
 
 
-def test_looking_at_empty_machines_changes_nothing(fleet: Fleet) -> None:
+def test_a_check_mode_run_on_empty_machines_changes_nothing(fleet: Fleet) -> None:
     recap = fleet.play("deploy", "--check")
     assert set(recap.changed) >= {*fleet.servers, *AGENTS}
     for name in (*fleet.servers, *AGENTS):
         assert fleet.remains(name) == ""
 
 
-def test_a_deployment_leaves_agents_that_are_registered(fleet: Fleet) -> None:
+def test_all_agents_are_registered_after_a_deployment(fleet: Fleet) -> None:
     output = fleet.play("deploy").output
     assert "fatal:" not in output
     assert f"https://{fleet.site.machines['ms1'].address}:8443" in output
@@ -63,7 +63,7 @@ def test_the_certificates_beside_the_inventory_verify_every_server(fleet: Fleet)
         run(*client, site.machines[name].address, site.directory / "api.crt")
 
 
-def test_the_same_again_changes_nothing(fleet: Fleet) -> None:
+def test_a_repeated_deployment_changes_nothing(fleet: Fleet) -> None:
     for arguments in ((), ("--check", "--limit", "ms2,a1")):
         recap = fleet.play("deploy", *arguments)
         assert set(recap.changed.values()) == {0}, (arguments, recap.changed, recap.output[-8000:])
@@ -82,7 +82,7 @@ def test_every_server_takes_backups(fleet: Fleet) -> None:
     fleet.until(lambda: None not in ages(), "each server has a backup")
 
 
-def test_private_keys_stay_where_they_were_made(fleet: Fleet) -> None:
+def test_private_keys_never_leave_the_machine_that_generated_them(fleet: Fleet) -> None:
     secrets = {}
     for name in (*fleet.servers, *AGENTS):
         found = fleet.on(name, "find /var/lib/wgmap* -name '*.key' -printf '%m %u %p\\n'").split(

@@ -1,6 +1,6 @@
 """Upgrades and changes to the set of servers, while packets flow and lookups continue.
 
-A playbook is slow, so one run often shows several promises.
+A playbook is slow, so one run often checks several guarantees.
 """
 
 import json
@@ -38,7 +38,7 @@ NO_PROMETHEUS = (
 )
 
 
-def test_an_unhealthy_cluster_is_not_touched(fleet: Fleet) -> None:
+def test_an_upgrade_refuses_to_start_on_an_unhealthy_cluster(fleet: Fleet) -> None:
     fleet.on("ms2", f"systemctl stop {SERVER}")
     fleet.release = releases.NEXT
     recap = fleet.try_play("upgrade", "--tags", "servers")
@@ -49,7 +49,7 @@ def test_an_unhealthy_cluster_is_not_touched(fleet: Fleet) -> None:
     fleet.settle()
 
 
-def test_an_upgrade_stops_at_the_first_doubt(fleet: Fleet) -> None:
+def test_an_upgrade_stops_at_the_first_server_that_fails_to_restart(fleet: Fleet) -> None:
     """The first follower fails to restart, so the other servers are left unchanged."""
     leader = fleet.status()["leader"]
     bad = next(name for name in fleet.servers if name != leader)
@@ -72,10 +72,10 @@ def test_an_upgrade_stops_at_the_first_doubt(fleet: Fleet) -> None:
     assert "the same command continues from here" in recap.error(bad)
     assert after == before | {bad: None}
     LOG.info("%s", watched)
-    assert watched.unhurt, watched
+    assert watched.is_undisturbed, watched
 
 
-def test_an_upgrade_that_is_killed_in_the_middle_of_dpkg_continues_unnoticed(fleet: Fleet) -> None:
+def test_an_upgrade_killed_during_dpkg_resumes_without_packet_loss(fleet: Fleet) -> None:
     leader = fleet.status()["leader"]
     [done] = [name for name, release in fleet.running().items() if release == releases.NEXT]
     [victim] = set(fleet.servers) - {leader, done}
@@ -91,7 +91,7 @@ def test_an_upgrade_that_is_killed_in_the_middle_of_dpkg_continues_unnoticed(fle
     installed = [name for name in recap.changed_in("Install the release") if name in fleet.servers]
     assert recap.changed_in("Transfer leadership") == installed[-1:] == [leader]
     fleet.settle()
-    assert watched.unhurt, watched
+    assert watched.is_undisturbed, watched
 
 
 def kill_upgrade_in_postinst(fleet: Fleet, server: str) -> None:
@@ -109,7 +109,7 @@ def kill_upgrade_in_postinst(fleet: Fleet, server: str) -> None:
     fleet.on(server, f"kill -KILL {pids}", check=False)  # The session's shell may have ended.
 
 
-def test_an_upgrade_skips_what_is_done_and_passes_an_agent_that_is_off(fleet: Fleet) -> None:
+def test_an_upgrade_skips_upgraded_machines_and_an_unreachable_agent(fleet: Fleet) -> None:
     fleet.site.kill("a1")
     recap = fleet.try_play("upgrade")
     assert recap.code == 4, "it says that a host was not reached"
@@ -120,7 +120,7 @@ def test_an_upgrade_skips_what_is_done_and_passes_an_agent_that_is_off(fleet: Fl
     fleet.settle()
 
 
-def test_a_rollback_revives_a_server_whose_release_does_not_start_unnoticed(fleet: Fleet) -> None:
+def test_a_rollback_repairs_a_server_that_cannot_start_without_packet_loss(fleet: Fleet) -> None:
     fleet.release = __version__
     with fleet.watch() as watched:
         fleet.on("ms3", f"chmod -x /usr/bin/{SERVER} && systemctl restart --no-block {SERVER}")
@@ -130,10 +130,10 @@ def test_a_rollback_revives_a_server_whose_release_does_not_start_unnoticed(flee
     assert set(fleet.running().values()) == {__version__}
     assert {fleet.agent(name)["version"] for name in AGENTS} == {__version__}
     fleet.settle()
-    assert watched.unhurt, watched
+    assert watched.is_undisturbed, watched
 
 
-def test_a_deployment_passes_machines_that_are_off_and_changes_no_release(fleet: Fleet) -> None:
+def test_a_deployment_skips_unreachable_machines_and_keeps_installed_releases(fleet: Fleet) -> None:
     off = {"ms1", "a1"}
     for name in off:
         fleet.site.kill(name)
@@ -148,16 +148,16 @@ def test_a_deployment_passes_machines_that_are_off_and_changes_no_release(fleet:
     fleet.settle()
 
 
-def test_a_machine_that_boots_comes_back_by_itself(fleet: Fleet) -> None:
+def test_a_rebooted_machine_rejoins_without_a_playbook(fleet: Fleet) -> None:
     with fleet.watch() as watched:
         fleet.site.kill("ms2")
         fleet.site.boot(["ms2"])
         fleet.settle()
     LOG.info("%s", watched)
-    assert watched.unhurt, watched
+    assert watched.is_undisturbed, watched
 
 
-def test_a_server_comes_and_goes_and_the_monitoring_follows(fleet: Fleet) -> None:
+def test_adding_and_removing_a_server_updates_the_scrape_targets(fleet: Fleet) -> None:
     address = fleet.site.machines[SPARE].address
     certificates = fleet.site.directory / "api.crt"
     fleet.monitors.append("a3")
@@ -178,7 +178,7 @@ def test_a_server_comes_and_goes_and_the_monitoring_follows(fleet: Fleet) -> Non
         fleet.monitors.clear()
         fleet.on("a3", "rm -rf /etc/prometheus")
     LOG.info("%s", watched)
-    assert watched.unhurt, watched
+    assert watched.is_undisturbed, watched
     assert fleet.remains(SPARE) == ""
 
 
@@ -192,7 +192,7 @@ def test_a_server_that_was_destroyed_is_replaced(fleet: Fleet) -> None:
         fleet.play("replace_server", "-e", "server=ms2")
         fleet.settle()
     LOG.info("%s", watched)
-    assert watched.unhurt, watched
+    assert watched.is_undisturbed, watched
 
 
 def test_all_servers_get_new_addresses_and_a_reinstalled_agent_keeps_its_own(fleet: Fleet) -> None:

@@ -21,12 +21,14 @@ def backups(fleet: Fleet) -> Path:
     return fleet.site.directory / "backups"
 
 
-def test_a_backup_is_one_file_of_each_server(fleet: Fleet, backups: Path) -> None:
+def test_a_backup_writes_one_private_file_for_each_server(fleet: Fleet, backups: Path) -> None:
     found = {path.name: path.stat().st_mode & 0o777 for path in backups.iterdir()}
     assert found == {f"{name}.wgmap": 0o600 for name in fleet.servers}
 
 
-def test_a_backup_without_the_keys_must_be_asked_for(fleet: Fleet, backups: Path) -> None:
+def test_a_backup_without_the_server_keys_needs_an_explicit_option(
+    fleet: Fleet, backups: Path
+) -> None:
     before = {path: path.read_bytes() for path in backups.iterdir()}
     recap = fleet.try_play("backup", "-e", "backup_encrypt_to=")
     assert recap.code == 2
@@ -35,14 +37,16 @@ def test_a_backup_without_the_keys_must_be_asked_for(fleet: Fleet, backups: Path
 
 
 @pytest.mark.usefixtures("backups")
-def test_a_restore_refuses_servers_that_live(fleet: Fleet) -> None:
+def test_a_restore_refuses_servers_that_already_have_cluster_state(fleet: Fleet) -> None:
     recap = fleet.try_play("restore")
     assert recap.code == 2
     assert "has the state of a cluster" in recap.output
     fleet.settle()
 
 
-def test_all_servers_are_lost_and_agents_come_back(fleet: Fleet, backups: Path) -> None:
+def test_agents_reconnect_after_all_servers_are_restored_from_backups(
+    fleet: Fleet, backups: Path
+) -> None:
     before = fleet.peers()
     os.utime(backups / "ms1.wgmap", (0, 0))  # it was down when the last backups were taken
     with fleet.watch() as watched:
@@ -66,6 +70,6 @@ def test_all_servers_are_lost_and_agents_come_back(fleet: Fleet, backups: Path) 
     assert set(fleet.play("deploy").changed.values()) == {0}
 
 
-def test_agents_meet_again_after_the_restore(fleet: Fleet) -> None:
+def test_agents_reach_each_other_after_the_restore(fleet: Fleet) -> None:
     fleet.on("a3", f"wgmap-agent forget {eid('a1')}", check=False)
     assert first_reply_ms(fleet.site.machines["a3"].netns, eid("a1"), 5.0) is not None

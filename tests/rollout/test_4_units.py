@@ -23,7 +23,9 @@ TIMED_OUT = "124"  # the exit code of `timeout`
 
 
 @pytest.mark.parametrize(("machine", "unit"), DAEMONS)
-def test_the_units_are_as_promised(fleet: Fleet, machine: str, unit: str) -> None:
+def test_the_units_have_the_documented_type_restart_and_watchdog_settings(
+    fleet: Fleet, machine: str, unit: str
+) -> None:
     def shown(what: str) -> str:
         return fleet.property(machine, unit, what)
 
@@ -40,14 +42,16 @@ def test_the_units_are_as_promised(fleet: Fleet, machine: str, unit: str) -> Non
 
 
 @pytest.mark.parametrize(("machine", "unit"), [*DAEMONS, *OTHERS])
-def test_a_unit_may_do_little(fleet: Fleet, machine: str, unit: str) -> None:
+def test_each_unit_has_a_low_systemd_analyze_exposure_score(
+    fleet: Fleet, machine: str, unit: str
+) -> None:
     text = fleet.on(machine, f"systemd-analyze security --no-pager {unit}", check=False)
     found = re.search(r"Overall exposure level for \S+: ([0-9.]+)", text)
     assert found, text
     assert float(found[1]) <= EXPOSURE, text
 
 
-def test_an_agent_reaches_nothing_of_a_server_but_its_answers(fleet: Fleet) -> None:
+def test_an_agent_cannot_reach_a_servers_ssh_port_through_the_control_tunnel(fleet: Fleet) -> None:
     listed = json.loads(fleet.on("ms1", "wgmap --json server list"))["servers"]
     [inside] = [entry["control_address"] for entry in listed if entry["name"] == "ms1"]
     reach = f"timeout 3 bash -c '</dev/tcp/{inside}/22'; echo $?"  # sshd listens everywhere
@@ -57,7 +61,7 @@ def test_an_agent_reaches_nothing_of_a_server_but_its_answers(fleet: Fleet) -> N
 
 
 @pytest.mark.parametrize("machine", ["ms1", "a1"])
-def test_the_rules_against_local_users_outlive_the_firewall_service(
+def test_the_rules_against_local_users_survive_flushes_by_the_nftables_service(
     fleet: Fleet, machine: str
 ) -> None:
     for verb in ("start", "reload", "restart", "stop"):  # each runs `flush ruleset`
@@ -95,7 +99,7 @@ def test_an_agent_is_ready_when_the_host_has_its_addresses(fleet: Fleet) -> None
     fleet.settle()
 
 
-def test_daemons_that_hang_are_started_again(fleet: Fleet) -> None:
+def test_the_systemd_watchdog_restarts_hung_daemons(fleet: Fleet) -> None:
     before = {unit: fleet.property(machine, unit, "MainPID") for machine, unit in DAEMONS}
     with fleet.watch() as watched:
         for machine, unit in DAEMONS:
@@ -110,7 +114,7 @@ def test_daemons_that_hang_are_started_again(fleet: Fleet) -> None:
             )
             is_active(fleet, machine, unit)
     fleet.settle()
-    noticed_nothing(watched)
+    assert_undisturbed(watched)
 
 
 def test_replica_and_responder_are_restarted_one_by_one(fleet: Fleet) -> None:
@@ -128,24 +132,25 @@ def test_replica_and_responder_are_restarted_one_by_one(fleet: Fleet) -> None:
             assert pids(fleet, "ms1")[kept] == before[kept]
     assert fleet.property("ms1", SERVER, "MainPID") == main
     assert fleet.property("ms1", SERVER, "ActiveState") == "active"
-    noticed_nothing(watched)
+    assert_undisturbed(watched)
 
 
-def test_a_reload_drops_nothing(fleet: Fleet) -> None:
+def test_reloading_the_daemons_loses_no_packet_or_lookup(fleet: Fleet) -> None:
     before = {unit: fleet.property(machine, unit, "MainPID") for machine, unit in DAEMONS}
     children = pids(fleet, "ms1")
     with fleet.watch() as watched:
-        fleet.on("ms1", "echo '# by hand' >> /etc/wgmap/server.toml")  # or it restarts nothing
+        # otherwise the reload restarts nothing
+        fleet.on("ms1", "echo '# by hand' >> /etc/wgmap/server.toml")
         for machine, unit in DAEMONS:
             fleet.on(machine, f"systemctl reload {unit}")
         fleet.on("ms1", "sed -i '/^# by hand$/d' /etc/wgmap/server.toml")
         assert not set(pids(fleet, "ms1").values()) & {children["replica"], children["responder"]}
     fleet.settle()
     assert before == {unit: fleet.property(machine, unit, "MainPID") for machine, unit in DAEMONS}
-    noticed_nothing(watched)
+    assert_undisturbed(watched)
 
 
-def test_a_changed_variable_comes_into_use_and_nobody_notices(fleet: Fleet) -> None:
+def test_a_changed_inventory_variable_takes_effect_without_packet_loss(fleet: Fleet) -> None:
     before = {name: pids(fleet, name)["replica"] for name in fleet.servers}
     fleet.variables["map_server_backups_keep"] = 5
     with fleet.watch() as watched:
@@ -154,20 +159,20 @@ def test_a_changed_variable_comes_into_use_and_nobody_notices(fleet: Fleet) -> N
         assert fleet.settings(name, SERVER_CONFIG)["backup"]["keep"] == 5
         assert pids(fleet, name)["replica"] != before[name]
     fleet.settle()
-    noticed_nothing(watched)
+    assert_undisturbed(watched)
 
 
-def test_stopping_an_agent_leaves_its_tunnels(fleet: Fleet) -> None:
+def test_tunnels_stay_up_while_their_agent_is_stopped(fleet: Fleet) -> None:
     with fleet.watch() as watched:
         fleet.on("a1", f"systemctl stop {AGENT}")
         assert fleet.property("a1", AGENT, "ActiveState") == "inactive"
         fleet.on("a1", "sleep 3")  # the downtime
         fleet.on("a1", f"systemctl start {AGENT}")
     fleet.settle()
-    noticed_nothing(watched)
+    assert_undisturbed(watched)
 
 
-def test_stopping_the_servers_leaves_all_tunnels(fleet: Fleet) -> None:
+def test_tunnels_stay_up_while_all_servers_are_stopped(fleet: Fleet) -> None:
     with fleet.watch() as watched:
         for name in fleet.servers:
             fleet.on(name, f"systemctl stop {SERVER}")
@@ -179,7 +184,9 @@ def test_stopping_the_servers_leaves_all_tunnels(fleet: Fleet) -> None:
 
 
 @pytest.mark.parametrize("change", ["delete wgm-data", "set wgm-data down name other0"])
-def test_an_interface_that_others_take_comes_back_in_its_unit(fleet: Fleet, change: str) -> None:
+def test_a_wireguard_interface_removed_by_others_is_recreated_by_its_own_unit(
+    fleet: Fleet, change: str
+) -> None:
     unit = "wgmap-agent-wg@wgm-data.service"
     before = [fleet.property("a1", service, "MainPID") for service in (AGENT, unit)]
     back = "until ip address show wgm-data up | grep -q inet; do sleep 0.01; done"
@@ -213,12 +220,14 @@ def test_a_key_rotation_restarts_no_unit(fleet: Fleet) -> None:
 
 
 def pids(fleet: Fleet, name: str) -> dict[str, int]:
-    """Return the processes of a map server by role."""
+    """Return the PIDs of a map server's processes by role."""
     found: dict[str, int] = json.loads(fleet.on(name, "cat /var/lib/wgmap/pids.json"))
     return found
 
 
-def test_the_responder_comes_first_and_the_admin_process_last(fleet: Fleet) -> None:
+def test_the_responder_has_the_highest_cpu_priority_and_the_admin_process_the_lowest(
+    fleet: Fleet,
+) -> None:
     found = pids(fleet, "ms1")
     names = "responder", "replica", "admin"
     first, second, last = (int(fleet.on("ms1", f"ps -o ni= -p {found[name]}")) for name in names)
@@ -228,7 +237,7 @@ def test_the_responder_comes_first_and_the_admin_process_last(fleet: Fleet) -> N
     assert first < second
 
 
-def test_the_processes_that_strangers_reach_have_no_capability(fleet: Fleet) -> None:
+def test_processes_exposed_to_unauthenticated_clients_have_no_capabilities(fleet: Fleet) -> None:
     with fleet.editing("ms1", SERVER_CONFIG) as settings:
         settings.setdefault("control", {})["tls_port"] = 443
     try:
@@ -245,18 +254,18 @@ def test_the_processes_that_strangers_reach_have_no_capability(fleet: Fleet) -> 
 
 
 def is_starting(fleet: Fleet, machine: str, unit: str) -> None:
-    """Wait until a unit is starting."""
+    """Wait until a systemd unit is in the state "activating"."""
     fleet.until(
         lambda: fleet.property(machine, unit, "ActiveState") == "activating", f"{unit} is starting"
     )
 
 
 def is_active(fleet: Fleet, machine: str, unit: str) -> None:
-    """Wait until a unit is ready."""
+    """Wait until a systemd unit is in the state "active"."""
     fleet.until(lambda: fleet.property(machine, unit, "ActiveState") == "active", f"{unit} ready")
 
 
-def noticed_nothing(watched: Watched) -> None:
+def assert_undisturbed(watched: Watched) -> None:
     """Assert that a flow and lookups continued undisturbed."""
     LOG.info("%s", watched)
-    assert watched.unhurt, watched
+    assert watched.is_undisturbed, watched

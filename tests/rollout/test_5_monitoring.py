@@ -46,7 +46,7 @@ def ask(fleet: Fleet, path: str, **query: str) -> Any:
     return answer["data"]
 
 
-def test_all_daemons_are_asked_and_answer(fleet: Fleet) -> None:
+def test_prometheus_scrapes_every_server_and_agent(fleet: Fleet) -> None:
     def up() -> bool:
         targets = ask(fleet, "targets")["activeTargets"]
         names = sorted(
@@ -57,7 +57,7 @@ def test_all_daemons_are_asked_and_answer(fleet: Fleet) -> None:
     fleet.until(up, "every daemon answers Prometheus")
 
 
-def test_no_alert_is_raised_while_all_is_well(fleet: Fleet) -> None:
+def test_no_alert_fires_on_a_healthy_cluster(fleet: Fleet) -> None:
     rules = ask(fleet, "rules")["groups"][0]["rules"]
     assert len(rules) > 10
     fleet.until(
@@ -67,7 +67,7 @@ def test_no_alert_is_raised_while_all_is_well(fleet: Fleet) -> None:
     assert [rule["name"] for rule in rules if rule["state"] == "firing"] == []
 
 
-def test_every_panel_shows_something(fleet: Fleet) -> None:
+def test_every_dashboard_panel_has_data(fleet: Fleet) -> None:
     text = fleet.on(SPARE, "cat /etc/prometheus/wgmap/wgmap.json")
     panels = [panel for panel in json.loads(text)["panels"] if panel["type"] != "row"]
     queries = [(panel["title"], target["expr"]) for panel in panels for target in panel["targets"]]
@@ -83,6 +83,6 @@ def test_every_panel_shows_something(fleet: Fleet) -> None:
         )
 
 
-def test_the_same_again_changes_nothing(fleet: Fleet) -> None:
+def test_a_second_monitoring_run_changes_nothing(fleet: Fleet) -> None:
     recap = fleet.play("monitoring", "-e", WRITTEN, "-e", "monitoring_interval_s=1")
     assert set(recap.changed.values()) == {0}

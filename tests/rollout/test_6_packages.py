@@ -24,7 +24,7 @@ SERVER = "wgmap-server"
 
 @pytest.fixture(scope="module")
 def fleet(packages: Path) -> Iterator[Fleet]:
-    """Boot ms1 and a1 to a3."""
+    """Boot the map server ms1 and the hosts a1 to a3."""
     with Site() as site:
         fleet = Fleet(site, packages, ["ms1"])
         fleet.agents.clear()
@@ -40,7 +40,7 @@ def ping(fleet: Fleet, machine: str, target: str) -> None:
 
 
 def addresses(fleet: Fleet, machine: str, name: str) -> set[str]:
-    """Resolve a name as the programs of a machine do."""
+    """Resolve a DNS name through a machine's system resolver."""
     lines = fleet.on(machine, f"getent ahosts {name}", check=False).splitlines()
     return {line.split()[0] for line in lines}
 
@@ -84,7 +84,7 @@ def test_a_host_with_a_package_joins_with_one_command(fleet: Fleet) -> None:
     fleet.settle()
 
 
-def test_systemd_resolved_asks_the_agent_for_peers_and_for_nothing_else(fleet: Fleet) -> None:
+def test_systemd_resolved_queries_the_agent_only_for_peer_names(fleet: Fleet) -> None:
     ping(fleet, "a1", "a2")
     fleet.until(lambda: "127.0.0.66" in fleet.on("a1", "resolvectl dns wgm-data"), "it is set")
     for name in ("a1", "a1.wgmap"):
@@ -96,20 +96,20 @@ def test_systemd_resolved_asks_the_agent_for_peers_and_for_nothing_else(fleet: F
     assert "No appropriate name servers" in other
 
 
-def test_the_agents_user_may_repair_systemd_resolved(fleet: Fleet) -> None:
+def test_the_agents_user_may_restore_its_systemd_resolved_settings(fleet: Fleet) -> None:
     fleet.on("a1", "resolvectl revert wgm-data")
     fleet.until(lambda: "127.0.0.66" in fleet.on("a1", "resolvectl dns wgm-data"), "it is repaired")
     assert "a1.wgmap is found" in fleet.on("a1", "wgmap-agent doctor")
 
 
-def test_short_names_stay_with_the_search_domain_of_the_host(fleet: Fleet) -> None:
+def test_short_names_resolve_in_the_hosts_own_search_domain(fleet: Fleet) -> None:
     fleet.on("a1", "resolvectl domain eth0 corp.example")
     fleet.until(lambda: "~wgmap" in fleet.on("a1", "resolvectl domain wgm-data"), "it gives way")
     fleet.until(lambda: addresses(fleet, "a1", "a2.wgmap") == {eid("a2")}, "full names are found")
     assert eid("a2") not in addresses(fleet, "a1", "a2")
 
 
-def test_a_clone_joins_as_a_new_host(fleet: Fleet) -> None:
+def test_a_cloned_machine_joins_as_a_new_host(fleet: Fleet) -> None:
     fleet.install("a3", AGENT)
     original, clone = (fleet.site.machines[name].root for name in ("a1", "a3"))
     shutil.copytree(original / "var/lib/wgmap-agent", clone / "var/lib/wgmap-agent")
@@ -130,7 +130,7 @@ def test_packages_have_completions_and_manual_pages(fleet: Fleet) -> None:
             assert ".TH" in fleet.on(machine, f"zcat /usr/share/man/man8/{name}.8.gz")
 
 
-def test_a_machine_has_both_packages_and_keeps_one_without_the_other(fleet: Fleet) -> None:
+def test_server_and_agent_packages_coexist_and_are_removed_independently(fleet: Fleet) -> None:
     fleet.install("a3", SERVER)
     invitation = fleet.on("ms1", "wgmap server invite a3")
     fleet.on("a3", f"echo {invitation} | wgmap-server join")

@@ -43,7 +43,9 @@ CONTAINER = (
 
 
 @pytest.mark.parametrize("neighbour", NEIGHBOURS)
-def test_tunnels_work_with_others_rules(fleet: Fleet, neighbour: str) -> None:
+def test_tunnels_work_beside_the_rules_of_other_firewalls_and_docker(
+    fleet: Fleet, neighbour: str
+) -> None:
     """Check first packets in both directions, and a long transfer across an agent restart."""
     begin, end = NEIGHBOURS[neighbour]
     rules = int(fleet.on(HOST, COUNT_RULES))
@@ -63,7 +65,7 @@ def test_tunnels_work_with_others_rules(fleet: Fleet, neighbour: str) -> None:
         with fleet.watch(HOST, PEER) as watched:
             fleet.on(HOST, "systemctl restart wgmap-agent")
             fleet.settle()
-        assert watched.unhurt, watched
+        assert watched.is_undisturbed, watched
         assert fleet.agent(HOST)["problems"] == []
         if neighbour == "docker":
             check_container(fleet)
@@ -73,7 +75,7 @@ def test_tunnels_work_with_others_rules(fleet: Fleet, neighbour: str) -> None:
 
 
 def check_container(fleet: Fleet) -> None:
-    """Take the same three steps from behind Docker's masquerading."""
+    """Run the same connectivity checks from a container behind Docker's masquerading."""
     try:
         fleet.on(HOST, CONTAINER)
         for sender, other in ((HOST, PEER), (PEER, HOST)):

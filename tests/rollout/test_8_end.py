@@ -28,14 +28,14 @@ def test_an_agent_that_was_revoked_is_not_enrolled_again(fleet: Fleet) -> None:
     assert fleet.peers()["a3"]["revoked"]
 
 
-def test_nothing_is_removed_unless_it_is_meant(fleet: Fleet) -> None:
+def test_uninstall_removes_nothing_without_confirmation(fleet: Fleet) -> None:
     recap = fleet.try_play("uninstall")
     assert recap.code == 2
     assert "confirm:" in recap.output
     assert fleet.on("a1", "systemctl is-active wgmap-agent") == "active"
 
 
-def test_nothing_is_left(fleet: Fleet) -> None:
+def test_uninstall_leaves_no_file_interface_rule_or_process(fleet: Fleet) -> None:
     fleet.play("uninstall", "-e", "confirm=yes")
     for name in (*fleet.servers, *AGENTS):
         assert fleet.remains(name) == "", name

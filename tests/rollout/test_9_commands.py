@@ -1,4 +1,4 @@
-"""Ansible beside an operator who also uses commands and an editor, with an apt repository.
+"""Ansible runs mixed with an operator's manual changes, with packages from an apt repository.
 
 These tests have machines of their own, so this file also runs alone.
 """
@@ -35,14 +35,16 @@ def fleet(packages: Path) -> Iterator[Fleet]:
             yield fleet
 
 
-def test_a_repository_installs_the_named_release_though_it_has_a_newer_one(fleet: Fleet) -> None:
+def test_the_pinned_release_is_installed_though_the_repository_has_a_newer_one(
+    fleet: Fleet,
+) -> None:
     fleet.play("deploy")
     assert {fleet.version(name) for name in ("ms1", *HOSTS)} == {__version__}
     assert all(fleet.agent(name)["registered"] for name in HOSTS)
 
 
-def test_a_deployment_keeps_what_the_inventory_does_not_name(fleet: Fleet) -> None:
-    """The same run applies a changed inventory, starts a stopped agent, and meets a suspension."""
+def test_a_deployment_keeps_manual_settings_that_the_inventory_does_not_set(fleet: Fleet) -> None:
+    """The same run also applies a changed inventory, starts an agent, and meets a suspension."""
     certificate = fleet.on("ms1", f"wgmap-server open-api --listen {LISTEN}")
     with fleet.editing("a1", AGENT_CONFIG) as settings:
         settings.setdefault("cache", {})["max_peers"] = 512
@@ -61,7 +63,7 @@ def test_a_deployment_keeps_what_the_inventory_does_not_name(fleet: Fleet) -> No
     assert fleet.agent("a3")["registered"]
 
 
-def test_a_conflict_or_a_deleted_peer_stops_its_host_until_the_inventory_may_win(
+def test_a_conflict_or_a_deleted_peer_fails_its_host_unless_overwrite_is_set(
     fleet: Fleet,
 ) -> None:
     def found() -> tuple[float, list[str], bool]:
@@ -87,7 +89,7 @@ def test_a_conflict_or_a_deleted_peer_stops_its_host_until_the_inventory_may_win
     assert fleet.peers()["a1"]["tags"] == ["db"]
 
 
-def test_a_suspended_tenants_host_fails_no_upgrade_and_no_rotation(fleet: Fleet) -> None:
+def test_upgrade_and_key_rotation_succeed_with_a_suspended_tenants_host(fleet: Fleet) -> None:
     fleet.until(lambda: not fleet.agent(SUSPENDED)["registered"], "it is cut off")
     fleet.release = releases.NEXT
     fleet.play("upgrade", "--limit", f"ms1,{SUSPENDED}")

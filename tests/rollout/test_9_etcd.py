@@ -30,7 +30,7 @@ def site() -> Iterator[Site]:
 
 @pytest.fixture(scope="module")
 def etcd(site: Site) -> Iterator[EtcdCluster]:
-    """Run one member beside Ansible. It has TLS, and a user that is limited to a prefix."""
+    """Run one etcd member on the control host, with TLS and a user limited to a key prefix."""
     address = f"{NETWORK}.{CONTROL_HOST}"
     with EtcdCluster(site.directory / "etcd", 1, address=address, netns=site.bridge) as cluster:
         yield cluster
@@ -71,7 +71,7 @@ def test_a_deployment_on_etcd_connects_the_agents(fleet: Fleet) -> None:
     assert "Not described" not in metrics
 
 
-def test_a_new_certificate_restarts_nothing(fleet: Fleet, etcd: EtcdCluster) -> None:
+def test_a_new_etcd_client_certificate_restarts_no_server(fleet: Fleet, etcd: EtcdCluster) -> None:
     before = fleet.property("ms1", SERVER, "InvocationID")
     etcd.issue_certificate()
     fleet.play("servers")
@@ -79,13 +79,13 @@ def test_a_new_certificate_restarts_nothing(fleet: Fleet, etcd: EtcdCluster) -> 
     assert fleet.property("ms1", SERVER, "InvocationID") == before
 
 
-def test_a_deployment_does_not_move_the_log(fleet: Fleet) -> None:
+def test_a_deployment_refuses_to_move_the_log_out_of_its_etcd_prefix(fleet: Fleet) -> None:
     recap = fleet.try_play("servers", "-e", '{"map_server_etcd_endpoints": []}')
     assert "ms1 keeps its log in etcd below /wgmap/" in recap.output
     assert "[etcd]" in fleet.on("ms1", "cat /etc/wgmap/server.toml")
 
 
-def test_a_server_comes_to_an_agents_host_and_alone_replaces_the_first(fleet: Fleet) -> None:
+def test_a_server_added_on_an_agents_host_can_replace_the_only_other_server(fleet: Fleet) -> None:
     fleet.servers.append("a2")
     fleet.play("add_server", "-e", "server=a2")
     fleet.settle()
@@ -99,10 +99,10 @@ def test_a_server_comes_to_an_agents_host_and_alone_replaces_the_first(fleet: Fl
         fleet.play("replace_server", "-e", "server=ms1")
         fleet.settle()
     LOG.info("%s", watched)
-    assert watched.unhurt, watched
+    assert watched.is_undisturbed, watched
 
 
-def test_an_upgrade_needs_no_transfer(fleet: Fleet) -> None:
+def test_an_upgrade_on_etcd_needs_no_leadership_transfer(fleet: Fleet) -> None:
     fleet.release = releases.NEXT
     with fleet.watch(asker="a1") as watched:
         recap = fleet.play("upgrade", "--tags", "servers")
@@ -110,16 +110,16 @@ def test_an_upgrade_needs_no_transfer(fleet: Fleet) -> None:
     assert recap.changed_in("Transfer leadership") == []
     assert set(fleet.running().values()) == {releases.NEXT}
     LOG.info("%s", watched)
-    assert watched.unhurt, watched
+    assert watched.is_undisturbed, watched
 
 
-def test_a_server_leaves_an_agents_host_and_the_agent_stays(fleet: Fleet) -> None:
+def test_removing_a_server_leaves_the_agent_on_the_same_host_running(fleet: Fleet) -> None:
     agent = fleet.property("a2", "wgmap-agent", "InvocationID")
     with fleet.watch(asker="a1") as watched:
         fleet.play("remove_server", "-e", "server=a2")
         fleet.servers.remove("a2")
         fleet.settle()
-    assert watched.unhurt, watched
+    assert watched.is_undisturbed, watched
     assert fleet.property("a2", "wgmap-agent", "InvocationID") == agent
     assert fleet.agent("a2")["problems"] == []
     files = set(fleet.on("a2", "ls /etc/wgmap").split())
@@ -127,7 +127,7 @@ def test_a_server_leaves_an_agents_host_and_the_agent_stays(fleet: Fleet) -> Non
     assert not files & {"server.toml", "api.key", "etcd"}
 
 
-def test_a_backup_is_restored_below_a_new_prefix(fleet: Fleet) -> None:
+def test_a_backup_is_restored_below_a_new_etcd_prefix(fleet: Fleet) -> None:
     before = {name: peer["control_key"] for name, peer in fleet.peers().items()}
     with fleet.watch(asker="a1") as watched:
         fleet.play("backup")
@@ -139,7 +139,9 @@ def test_a_backup_is_restored_below_a_new_prefix(fleet: Fleet) -> None:
     assert {name: peer["control_key"] for name, peer in fleet.peers().items()} == before
 
 
-def test_a_server_from_the_package_joins(fleet: Fleet, etcd: EtcdCluster) -> None:
+def test_a_server_installed_from_the_package_joins_on_etcd_without_a_mesh(
+    fleet: Fleet, etcd: EtcdCluster
+) -> None:
     machine = fleet.site.machines[SPARE]
     fleet.install(SPARE, SERVER, fleet.release)
     settings = etcd.settings(fleet.variables["map_server_etcd_prefix"])

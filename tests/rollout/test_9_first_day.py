@@ -1,4 +1,4 @@
-"""The ten commands and the inventory of docs/first-day.md, on machines with a firewall.
+"""The ten commands and the inventory of docs/deploy/first-day.md, on machines with a firewall.
 
 These tests have machines of their own, so this file also runs alone.
 """
@@ -23,7 +23,7 @@ from rollout.site import CONTROL_HOST, NETWORK, REPOSITORY, Site
 from wgmap import __version__
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(3600)]
-PAGE = (REPOSITORY / "docs/first-day.md").read_text()
+PAGE = (REPOSITORY / "docs/deploy/first-day.md").read_text()
 [INVENTORY] = re.findall(r"```yaml\n(.*?)```", PAGE, re.DOTALL)
 COMMANDS = "".join(re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL)).splitlines()
 PHONE = "phone"  # the only machine that the inventory does not name
@@ -37,7 +37,7 @@ OPERATORS_FILES = ("ansible.cfg", "inventory.yml", "backup.key")
 
 
 class Day(Fleet):
-    """The page's machines, and a copy of the checkout in which its commands are typed."""
+    """The machines of the first-day guide, and a copy of the checkout to run its commands in."""
 
     def __init__(self, site: Site, packages: Path) -> None:
         super().__init__(site, packages, SERVERS, OTHERS)
@@ -49,10 +49,10 @@ class Day(Fleet):
         self._configure_ssh()
 
     def mend(self) -> None:
-        """Do nothing: each step needs the previous one, so waiting would not save the next."""
+        """Skip recovery after a failed test, because each step depends on the previous one."""
 
     def prepare(self, name: str) -> None:
-        """Give an empty machine what the page expects of it."""
+        """Give an empty machine the prerequisites that the first-day guide assumes."""
         if name in ("ms1", "mon"):
             mirror.provide(self.site.machines[name].root)
         if name == "ms1":
@@ -60,13 +60,13 @@ class Day(Fleet):
         self.on(name, FIREWALLS[name])
 
     def make_ansible(self) -> None:
-        """Type the first command. It alone runs outside the site, because it needs PyPI."""
+        """Run the guide's `make ansible`, outside the test network because it needs PyPI."""
         command = self._take("make ansible")
         run("env", f"--chdir={self.checkout}", *self._shell(command), timeout_s=suites.BUILD_S)
         self._activate = command.partition(" && ")[2]
 
     def edit_inventory(self) -> None:
-        """Let the editor save the page's inventory, with the site's addresses."""
+        """Make the editor save the guide's inventory, with the test machines' addresses."""
         text = INVENTORY.replace("198.51.100.0/24", f"{NETWORK}.{CONTROL_HOST}/32")
         text = text.replace("# ansible_user: admin", "ansible_user: root")
         text = re.sub(
@@ -80,7 +80,7 @@ class Day(Fleet):
         self.type("$EDITOR")
 
     def type(self, words: str) -> Recap:
-        """Type the page's command that has these words, which must succeed."""
+        """Run the guide's command that contains these words; it must succeed."""
         command = self._take(words)
         ssh_config = f"mount --bind {self.site.directory}/ssh_config /etc/ssh/ssh_config"
         script = f"{ssh_config} && cd {self.checkout} && {self._activate} && {command}"
@@ -97,14 +97,14 @@ class Day(Fleet):
         return run("ip", "netns", "exec", self.site.bridge, "curl", "-sS", *trust, url)
 
     def connect_phone(self, printed: str) -> None:
-        """Give the phone the file that `wgmap device add` has printed, in place of its own."""
+        """Replace the phone's WireGuard configuration with the output of `wgmap device add`."""
         file = "\n".join(re.findall(r"^(?:\[\w+\]|\w+ = .*)$", printed, re.MULTILINE))
         self.on(PHONE, "systemctl stop wg-quick@phone")
         self.on(PHONE, f"echo {shlex.quote(file)} > /etc/wireguard/phone.conf")
         self.on(PHONE, "systemctl start wg-quick@phone")
 
     def ping_gateway(self) -> str:
-        """Return the phone's probe of its gateway, which is also its DNS server."""
+        """Return the command with which the phone probes its gateway, also its DNS server."""
         dns = self.on(PHONE, "grep ^DNS /etc/wireguard/phone.conf")
         return ping(re.findall(r"\d+(?:\.\d+){3}", dns)[0])
 
@@ -184,7 +184,7 @@ def test_a_second_make_ansible_keeps_the_operators_files(fleet: Day) -> None:
     assert stat.S_IMODE(files[-1].stat().st_mode) == 0o600
 
 
-def test_the_printed_web_ui_answers_and_turns_to_the_provider_for_sign_in(
+def test_the_printed_url_serves_the_web_ui_and_sign_in_uses_the_oidc_provider(
     fleet: Day, deployment: Recap
 ) -> None:
     for server in SERVERS:
@@ -236,7 +236,7 @@ def test_usage_counts_the_phones_packets(fleet: Day) -> None:
     assert re.search(r"^bolt\s.*[1-9]", fleet.type("usage").output, re.MULTILINE)
 
 
-def test_suspending_cuts_the_phone_off_and_resuming_brings_it_back(fleet: Day) -> None:
+def test_suspending_a_tenant_cuts_its_phone_off_until_it_is_resumed(fleet: Day) -> None:
     probe = fleet.ping_gateway()
     fleet.type("tenant suspend")
     wait_for(fleet, PHONE, f"! {probe} && ! {probe} && ! {probe}")
@@ -271,5 +271,5 @@ def test_after_the_loss_of_all_servers_a_restore_lets_a_new_device_connect(fleet
     wait_for(fleet, PHONE, ping(ROUTERS_LAN))
 
 
-def test_all_commands_of_the_page_were_typed_in_its_order(fleet: Day) -> None:
+def test_the_tests_ran_all_commands_of_the_guide_in_order(fleet: Day) -> None:
     assert fleet.typed == COMMANDS

@@ -17,7 +17,7 @@ ADDRESS = f"{NETWORK}.100"
 MEMBERS = ("a2", "a3")
 RESOLVER = "10.66.128.1"
 UNITS = "wgmap-agent-vrrp wgmap-agent-dns"
-ASK = (  # dnsmasq answers, and tells a host no name of ours.
+ASK = (  # dnsmasq answers, but resolves no peer name for a host.
     "import dns.message, dns.query;"
     " query = dns.message.make_query('a1.wgmap', 'A');"
     f" print(dns.query.udp(query, '{RESOLVER}', 5, source='{eid('a1')}').rcode().name)"
@@ -67,7 +67,7 @@ def test_a_second_deployment_changes_nothing(fleet: Fleet) -> None:
     check_device(fleet)
 
 
-def test_the_address_leaves_a_member_whose_agent_stops(fleet: Fleet) -> None:
+def test_the_floating_address_fails_over_when_the_holders_agent_stops(fleet: Fleet) -> None:
     [owner] = owners(fleet)
     fleet.on(owner, "systemctl stop wgmap-agent")
     fleet.until(lambda: owners(fleet) not in ([], [owner], [*MEMBERS]), "the address moves")
@@ -75,7 +75,7 @@ def test_the_address_leaves_a_member_whose_agent_stops(fleet: Fleet) -> None:
     fleet.on(owner, "systemctl start wgmap-agent")
 
 
-def test_nothing_of_a_member_is_left(fleet: Fleet) -> None:
+def test_uninstall_leaves_nothing_on_a_group_member(fleet: Fleet) -> None:
     assert fleet.on(MEMBERS[0], f"systemctl is-active {UNITS}").split() == ["active", "active"]
     fleet.play("uninstall", "--tags", "agents", "-e", "confirm=yes")
     assert owners(fleet) == []

@@ -69,7 +69,7 @@ def fleet(packages: Path) -> Iterator[Fleet]:
 
 
 def reboot(fleet: Fleet, machine: str) -> None:
-    """Cut the power. The network namespace outlives that, so reset what a real kernel forgets."""
+    """Power-cycle a machine, and reset the kernel state that its network namespace keeps."""
     fleet.site.kill(machine)
     inside = "ip", "netns", "exec", fleet.site.machines[machine].netns
     run(*inside, "nft", "flush", "ruleset")
@@ -90,7 +90,7 @@ def test_a_host_reaches_another_by_name_and_the_routers_lan(fleet: Fleet) -> Non
     assert fleet.on("a1", FAILED_UNITS) == ""
 
 
-def test_a_phone_finds_peers_and_the_internets_names(fleet: Fleet) -> None:
+def test_a_phone_resolves_peer_names_and_internet_names(fleet: Fleet) -> None:
     file = fleet.on("ms1", "wgmap device add phone1 --tenant acme --tag staff")
     fleet.on(PHONE, f"echo {shlex.quote(file)} > /etc/wireguard/phone1.conf")
     fleet.on(PHONE, "systemctl start wg-quick@phone1")
@@ -108,7 +108,7 @@ def test_the_sandbox_lets_a_gateway_enlarge_the_buffers_of_wireguard_go(fleet: F
     fleet.until(lambda: min(sizes()) >= RECEIVE_BUFFER_BYTES, "the buffers are large")
 
 
-def test_a_second_deployment_adds_a_policy_and_a_range(fleet: Fleet) -> None:
+def test_a_second_deployment_adds_a_policy_and_an_overlay_prefix(fleet: Fleet) -> None:
     allowed = (("a1", connect("a2.wgmap")), (PHONE, ping("a1.wgmap")), (PHONE, ping(PRINTER)))
     denied = (("a1", ping("a2.wgmap")), ("a1", ping(PRINTER)), (PHONE, connect("a1.wgmap")))
     for machine, probe in (*allowed, *denied):
@@ -125,14 +125,14 @@ def test_a_second_deployment_adds_a_policy_and_a_range(fleet: Fleet) -> None:
     assert "192.168.1.0/24" in fleet.on("ms1", "wgmap tenant list")
 
 
-def test_an_overlay_that_would_strand_a_host_changes_nothing(fleet: Fleet) -> None:
+def test_an_overlay_that_does_not_cover_a_hosts_prefix_is_refused(fleet: Fleet) -> None:
     refused = fleet.try_play("agents", "--limit", "a1", "-e", '{"agent_overlay": ["10.9.0.0/16"]}')
     assert re.search("agent_overlay: .* does not cover this host's prefix", refused.output), refused
     assert "10.9.0.0" not in fleet.on("ms1", "wgmap tenant list")
     assert "10.9.0.0" not in fleet.on("a1", "cat /etc/wgmap/agent.toml")
 
 
-def test_the_address_of_a_living_server_is_refused_for_another(fleet: Fleet) -> None:
+def test_a_machine_that_runs_one_server_is_refused_as_another_server(fleet: Fleet) -> None:
     machines = fleet.site.machines
     with patch.object(machines["ms3"], "address", machines["ms2"].address):
         refused = fleet.try_play("replace_server", "-e", "server=ms3")
@@ -156,7 +156,7 @@ def test_the_gateway_returns_after_a_reboot(fleet: Fleet) -> None:
     check_gateway(fleet)
 
 
-def test_a_client_of_an_exit_is_guarded_before_its_network_is_up(fleet: Fleet) -> None:
+def test_an_exit_node_clients_kill_switch_starts_before_its_network(fleet: Fleet) -> None:
     fleet.on("ms1", "wgmap policy remove --tenant acme")
     wait_for(fleet, "a2", f"wgmap-agent exit-node use {ROUTER}")
     reboot(fleet, "a2")
@@ -169,7 +169,7 @@ def test_a_client_of_an_exit_is_guarded_before_its_network_is_up(fleet: Fleet) -
     wait_for(fleet, "a2", "wgmap-agent exit-node show")
 
 
-def test_purging_a_gateway_leaves_only_the_forwarding(fleet: Fleet) -> None:
+def test_purging_a_gateway_leaves_only_the_forwarding_sysctls(fleet: Fleet) -> None:
     fleet.on(ROUTER, "apt purge --yes wgmap-agent")
     running = fleet.on(ROUTER, "ip -br link; nft list tables; ps -eo user:20,comm")
     assert not re.search("wgm|dnsmasq", running), running

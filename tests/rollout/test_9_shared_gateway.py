@@ -15,7 +15,7 @@ from rollout import releases
 from rollout.fleet import SERVERS, SETTLED_S, SPARE, Fleet
 from rollout.plays import OVERWRITE
 from rollout.site import NETWORK, Site
-from wgmap_agent.tenants.core import MAX_SILENCE_S
+from wgmap_agent.shared_gateway.core import MAX_SILENCE_S
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(1800)]
 ADDRESS = f"{NETWORK}.100"
@@ -61,7 +61,7 @@ def check_device(fleet: Fleet) -> None:
 
 
 def add_tenant(fleet: Fleet, name: str) -> str:
-    """Add a tenant with a device, and return the device's file."""
+    """Add a tenant with a device, and return the device's WireGuard configuration."""
     fleet.on("ms1", f"wgmap tenant add {name} --overlay 10.66.0.0/16 --pool 10.66.0.0/24")
     return fleet.on("ms1", f"wgmap device add phone --tenant {name} | grep -v ^DNS")
 
@@ -71,7 +71,7 @@ def is_healthy(fleet: Fleet) -> bool:
 
 
 def tokens(fleet: Fleet) -> dict[int, str]:
-    """Return the names of the gateway's tokens by seat."""
+    """Return the names of the shared gateway's API tokens by seat."""
     listed = json.loads(fleet.on("ms1", "wgmap --json token list"))
     return {token["seat"]: token["name"] for token in listed if token["gateway"]}
 
@@ -95,7 +95,7 @@ def test_a_new_tenants_device_connects_to_a_deployed_pair(fleet: Fleet) -> None:
     check_device(fleet)
 
 
-def test_a_dead_pair_fails_the_status_and_a_deployment_repairs_it(fleet: Fleet) -> None:
+def test_a_dead_gateway_pair_degrades_the_status_and_a_deployment_repairs_it(fleet: Fleet) -> None:
     fleet.until(lambda: is_healthy(fleet), "the cluster is healthy")
     fleet.on("a2", "systemctl stop wgmap-tenants && rm /etc/wgmap/tenants.token")
     fleet.on("a3", "systemctl stop wgmap-tenants")
@@ -127,8 +127,8 @@ def test_an_upgrade_restarts_the_tenants_agents_and_keeps_their_interfaces(fleet
     assert {name: fleet.on(name, index) for name in SEATS} == interfaces
 
 
-def test_the_machines_learn_of_a_tenant_from_a_replaced_server_alone(fleet: Fleet) -> None:
-    """That server has a new certificate, which the playbook must have given to them."""
+def test_gateway_machines_learn_of_a_tenant_when_only_a_replaced_server_is_up(fleet: Fleet) -> None:
+    """The replaced server has a new API certificate, which the playbook must distribute."""
     certificate = fleet.on("ms2", "cat /etc/wgmap/api.crt")
     fleet.site.kill("ms2")
     fleet.site.wipe("ms2")
@@ -149,9 +149,9 @@ def test_the_machines_learn_of_a_tenant_from_a_replaced_server_alone(fleet: Flee
             fleet.on(name, "nft delete table inet closed")
 
 
-def test_a_revoked_token_is_made_again_only_on_request(fleet: Fleet) -> None:
+def test_a_revoked_gateway_token_is_reissued_only_with_overwrite(fleet: Fleet) -> None:
     fleet.on("ms1", f"wgmap token revoke {tokens(fleet)[SEATS['a3']]}")
-    fleet.on("a3", "rm /etc/wgmap/tenants.token")  # A thief would pass for a new machine.
+    fleet.on("a3", "rm /etc/wgmap/tenants.token")  # An attacker could pose as a new machine.
     error = fleet.try_play("shared_gateways", "--limit", "a3").error("a3")
     assert "revoked" in error
     assert " ".join(OVERWRITE) in error

@@ -43,7 +43,7 @@ def sign(fleet: Fleet, *arguments: str) -> str:
     return run("ip", "netns", "exec", fleet.site.bridge, "env", variable, WGMAP, *arguments)
 
 
-def test_hosts_join_with_certificates_and_no_machine_gets_the_key(fleet: Fleet) -> None:
+def test_hosts_join_with_certificates_and_no_machine_gets_the_signing_key(fleet: Fleet) -> None:
     output = fleet.play("agents").output
     signed = {name for name, peer in fleet.peers().items() if peer["signed"]}
     assert signed == {"a1", "a2", "service"}
@@ -61,7 +61,7 @@ def test_a_second_run_changes_nothing(fleet: Fleet) -> None:
     assert not any(fleet.play("agents").changed.values())
 
 
-def test_a_revocation_marks_the_ledger(fleet: Fleet) -> None:
+def test_a_revocation_is_recorded_in_the_signers_ledger(fleet: Fleet) -> None:
     fleet.play("revoke", "-e", "peer=a1 tenant=default")
     assert fleet.peers()["a1"]["revoked"]
     renewal = json.loads(sign(fleet, "--json", "trust", "renew"))

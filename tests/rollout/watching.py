@@ -40,7 +40,7 @@ class Watched:
     non_authoritative: int = 0
 
     @property
-    def unhurt(self) -> bool:
+    def is_undisturbed(self) -> bool:
         """Whether every packet arrived and every lookup was answered."""
         return self.sent > 0 and not self.lost and self.asked > self.away and not self.failed
 

@@ -77,7 +77,7 @@ def test_a_first_contact_takes_no_extra_round_trip(delay: float) -> None:
 @pytest.mark.parametrize(
     ("policy", "expected"), [(NARROW, "tcp/5432"), ("", "")], ids=["narrowed", "denied"]
 )
-def test_an_answer_after_the_tunnel_fetches_the_present_grants(
+def test_a_reply_packet_after_the_tunnel_closed_fetches_the_current_grants(
     delay: float, policy: str, expected: str
 ) -> None:
     lab, web, db = connected(delay)
@@ -107,7 +107,7 @@ def test_without_a_policy_no_filter_is_needed(delay: float) -> None:
 
 
 @pytest.mark.parametrize("before", [None, WIDE])
-def test_narrowing_keeps_the_tunnel(delay: float, before: str | None) -> None:
+def test_narrowing_a_policy_keeps_the_tunnel_up(delay: float, before: str | None) -> None:
     lab, web, db = connected(delay, before)
     resets = lab.resets()
     apply(lab, NARROW)
@@ -118,7 +118,7 @@ def test_narrowing_keeps_the_tunnel(delay: float, before: str | None) -> None:
 
 @pytest.mark.parametrize("servers", [1, 3])
 @pytest.mark.parametrize(("policy", "left"), [(NARROW, "tcp/5432"), ("", "")], ids=["old", "new"])
-def test_an_overtaken_notification_keeps_no_right(
+def test_a_reordered_old_notification_does_not_preserve_a_withdrawn_grant(
     delay: float, servers: int, policy: str, left: str
 ) -> None:
     lab, web, db = start(delay, policy, servers)
@@ -151,7 +151,7 @@ def test_a_right_ends_although_its_subscription_was_refused(
     assert not db.data.peers
 
 
-def test_a_denied_pair_is_dropped_and_comes_back(delay: float) -> None:
+def test_a_denied_pair_loses_its_tunnel_and_reconnects_when_allowed_again(delay: float) -> None:
     lab, web, db = connected(delay)
     apply(lab, "")
     lab.wait_until(lambda: not (web.data.peers or db.data.peers), IN_FORCE_S)
@@ -165,7 +165,7 @@ def test_a_denied_pair_is_dropped_and_comes_back(delay: float) -> None:
 
 
 @pytest.mark.parametrize("fault", ["all responders restart", "a server dies"])
-def test_a_change_is_in_force_half_a_minute_after_a_fault(delay: float, fault: str) -> None:
+def test_a_policy_change_is_enforced_within_30_s_after_a_fault(delay: float, fault: str) -> None:
     lab, web, db = connected(delay)
     if fault == "a server dies":
         name = next(server.name for server in db.status().servers if server.preferred)
@@ -194,7 +194,9 @@ def test_a_change_of_tags_cuts_a_pair_while_its_server_is_dead(
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("policy", "most"), [("", ""), (NARROW, "tcp/5432")])
-def test_a_stale_server_gives_no_right(delay: float, policy: str, most: str) -> None:
+def test_a_partitioned_server_with_an_old_policy_adds_no_grant(
+    delay: float, policy: str, most: str
+) -> None:
     """The sender asks only a server that is cut off, and still has the wide policy."""
     lab, web, db = start(delay, WIDE)
     stale, *others = lab.servers
@@ -220,7 +222,7 @@ def test_a_reboot_without_servers_brings_no_old_grant_back(delay: float) -> None
 
 
 @pytest.mark.slow
-def test_a_host_that_cannot_enforce_has_no_tunnel(delay: float) -> None:
+def test_a_host_that_cannot_enforce_the_policy_has_no_tunnel(delay: float) -> None:
     lab, web, db = connected(delay)
     db.call(lambda now: db.agent.set_isolated(now, is_isolated=True))
     pings = web.app.ping_every(1.0, db.eid, 30)
@@ -291,7 +293,7 @@ def test_a_peer_cannot_keep_a_right_by_a_record_that_looks_outdated(delay: float
 
 
 @pytest.mark.slow
-def test_a_peer_cannot_let_one_of_two_subscriptions_expire(
+def test_a_narrowed_policy_reaches_a_destination_cut_off_from_the_only_server_queried(
     delay: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The sender's lookups renew its mapping at one server, which is then cut off."""

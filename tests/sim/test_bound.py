@@ -42,7 +42,7 @@ def short_ttl(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def start_pair(settings: Settings = BOUNDED) -> tuple[Lab, Host, Host]:
-    """Return a lab, a host without a bound, and one with these settings. They have a tunnel."""
+    """Return a lab, a host without a maximum age, and one with these settings, with a tunnel."""
     lab = Lab(delay=0.01)
     lab.checks_invariants = False
     mole, victim = lab.hosts
@@ -54,7 +54,7 @@ def start_pair(settings: Settings = BOUNDED) -> tuple[Lab, Host, Host]:
 
 
 def start_site(policy: str = "") -> Site:
-    """Return a site whose members have just been given a bound."""
+    """Return a site whose gateway members have just begun to enforce the maximum age."""
     site = Site(policy=policy)
     site.checks_invariants = False
     for member in (site.first, site.second):
@@ -95,7 +95,9 @@ def is_reported(host: Host, subject: str) -> bool:
 # Hosts
 
 
-def test_without_the_switch_a_deaf_host_keeps_a_revoked_peer_and_saves_no_age() -> None:
+def test_without_max_age_a_host_cut_off_from_servers_keeps_a_revoked_peer_and_saves_no_age() -> (
+    None
+):
     lab, mole, victim = start_pair(replace(BOUNDED, enforces_max_age=False))
     revoke_unheard(lab, mole, mole, victim)
     assert last_answer_s(lab, mole, victim.eid)[0] > BOUND_S
@@ -133,7 +135,7 @@ def restart_with_clock_set_back(host: Host) -> None:
 @pytest.mark.parametrize(
     "restart", [Host.reboot, restart_without_cache, restart_with_clock_set_back]
 )
-def test_restarts_do_not_begin_the_time_anew(
+def test_agent_restarts_do_not_reset_the_age_of_cached_rights(
     restart: Callable[[Host], None], *, has_stale_server: bool
 ) -> None:
     lab, mole, victim = start_pair()
@@ -146,8 +148,10 @@ def test_restarts_do_not_begin_the_time_anew(
     assert is_reported(victim, "peers")
 
 
-def test_answers_about_others_do_not_prolong_a_peer(monkeypatch: pytest.MonkeyPatch) -> None:
-    """All news of the peer is suppressed. Trials are off: rare answers make none fail."""
+def test_answers_about_other_peers_do_not_prolong_a_revoked_peers_rights(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """All updates about the peer are suppressed, and rare answers make no refresh fail."""
     lab, mole, victim = start_pair()
     monkeypatch.setattr(subscriptions, "MAX_FAILED_TRIALS", 1000)
     receive = Agent.on_server_message
@@ -173,7 +177,7 @@ def test_a_host_that_has_lost_its_state_keeps_no_tunnel() -> None:
     assert last_answer_s(lab, mole, victim.eid) == [0]
 
 
-def test_neither_the_switch_nor_restarts_nor_a_short_outage_lose_a_packet() -> None:
+def test_enabling_max_age_restarts_and_a_short_outage_lose_no_packet() -> None:
     lab, client, server = start_pair(Settings())
     client.app.ping_every(1, server.eid, 3 * BOUND_S)
     server.settings = BOUNDED
@@ -191,16 +195,16 @@ def test_neither_the_switch_nor_restarts_nor_a_short_outage_lose_a_packet() -> N
     assert not is_reported(server, "peers")
 
 
-def test_without_a_quorum_a_host_within_its_bound_accepts_a_new_peer() -> None:
+def test_without_a_quorum_a_host_within_its_max_age_accepts_a_new_peer() -> None:
     lab, _, server = start_pair()
-    stranger = lab.start_host(3)
+    new_peer = lab.start_host(3)
     lab.run(5)
     lab.lose_quorum()
     lab.run(20)
-    assert lab.time_ping(stranger, server) < 1
+    assert lab.time_ping(new_peer, server) < 1
 
 
-def test_peers_and_the_exit_return_with_the_servers() -> None:
+def test_expired_peers_and_the_exit_node_work_again_when_the_servers_return() -> None:
     lab, exit_node, client = start_pair()
     lab.make_exit(exit_node)
     client.exit_node = ExitChoice("gw", exit_node.eid)
@@ -219,7 +223,9 @@ def test_peers_and_the_exit_return_with_the_servers() -> None:
 
 
 @pytest.mark.parametrize("has_stale_server", [*slow(False), True])
-def test_a_revoked_device_loses_devices_hosts_and_the_exit(*, has_stale_server: bool) -> None:
+def test_a_revoked_device_loses_access_to_devices_hosts_and_the_exit_at_the_max_age(
+    *, has_stale_server: bool
+) -> None:
     """Restarts and a failover, for which hints have prepared the standby, gain it no time."""
     site = start_site()
     site.make_exit(site.first)

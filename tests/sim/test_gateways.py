@@ -52,7 +52,9 @@ def test_under_a_policy_each_pair_has_exactly_its_rights(delay: float) -> None:
 
 @pytest.mark.parametrize("delay", [0.0, 0.02])
 @pytest.mark.parametrize("policy", ["", OTHER_RULES], ids=["open", "policy"])
-def test_each_new_holder_calls_an_idle_device(delay: float, policy: str) -> None:
+def test_after_each_failover_the_new_holder_reaches_an_idle_device(
+    delay: float, policy: str
+) -> None:
     site = Site(delay, policy)
     site.drop_initiations_of_phone()
     for holder in (site.second, site.first):
@@ -62,7 +64,7 @@ def test_each_new_holder_calls_an_idle_device(delay: float, policy: str) -> None
         assert holder.gateway.count_connected() == 2
 
 
-def test_a_device_that_has_roamed_is_called_at_its_new_endpoint() -> None:
+def test_after_a_failover_a_roamed_device_is_reached_at_its_new_endpoint() -> None:
     site = Site()
     site.drop_initiations_of_phone()
     site.phone.roam(9, "cgnat")
@@ -73,15 +75,15 @@ def test_a_device_that_has_roamed_is_called_at_its_new_endpoint() -> None:
     assert site.reaches(site.server, site.phone)
 
 
-def test_the_new_holder_refuses_a_replay() -> None:
+def test_the_new_holder_refuses_a_replayed_handshake_initiation() -> None:
     site = Site()
     for holder in (site.second, site.first):
         site.move_address(holder)
         assert not site.answers_replay()
 
 
-def test_without_hints_the_device_is_lost_and_a_replay_is_answered() -> None:
-    """This is the control of the test above."""
+def test_without_hints_to_the_standby_a_failover_loses_the_device_and_allows_a_replay() -> None:
+    """This control experiment shows that the failover and replay tests can fail."""
     site = Site()
     site.second.reboot()
     site.network.faults.append(Fault("ctl.data.gateway", source=site.first.name, count=ALWAYS))
@@ -91,7 +93,7 @@ def test_without_hints_the_device_is_lost_and_a_replay_is_answered() -> None:
     assert site.answers_replay()
 
 
-def test_a_split_brain_heals() -> None:
+def test_device_traffic_resumes_after_a_split_brain_of_the_gateway() -> None:
     """The second member takes the sessions, and the first one keeps the address."""
     site = Site()
     site.drop_initiations_of_phone()
@@ -130,7 +132,7 @@ def test_the_devices_of_a_suspended_tenant_are_cut_off() -> None:
     assert site.time_outage(site.phone, site.server, 20) < 15
 
 
-def test_a_change_of_rules_cuts_only_what_it_forbids() -> None:
+def test_a_change_of_rules_cuts_only_the_connections_that_it_forbids() -> None:
     site = Site(policy=WEB + OTHER_RULES)
     assert site.reaches(site.phone, site.server)
     assert not site.reaches(site.printer, site.server)
@@ -157,7 +159,7 @@ def test_a_change_of_tags_cuts_a_connection_between_devices() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("ignored", [DeviceQuery, PairQuery, type(None)])
-def test_a_right_ends_unless_answering_servers_confirm_it(
+def test_a_devices_right_ends_unless_servers_with_a_quorum_confirm_it(
     ignored: type, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A tenant that has used up its share of a server gets answers only to its polls."""

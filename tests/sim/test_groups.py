@@ -74,7 +74,9 @@ class Pair(Lab):
 
 @pytest.mark.parametrize("delay", [0.0, 0.02])
 @pytest.mark.parametrize("is_dead", [False, True])
-def test_traffic_follows_the_address_with_one_write(delay: float, is_dead: bool) -> None:
+def test_traffic_follows_the_floating_address_with_one_log_write(
+    delay: float, is_dead: bool
+) -> None:
     lab = Pair(has_address=True, delay=delay)
     if is_dead:
         lab.first.power_off()
@@ -118,7 +120,7 @@ def test_a_split_brain_does_not_flap_and_heals_either_way(keeper: str) -> None:
     assert not lab.problems(lab.first) + lab.problems(lab.second)
 
 
-def test_nobody_takes_over_without_the_address() -> None:
+def test_no_member_takes_over_without_the_floating_address() -> None:
     lab = Pair(has_address=True)
     lab.first.power_off()
     lab.run(60)
@@ -213,7 +215,7 @@ def test_hostile_members_cause_a_limited_rate_of_writes() -> None:
     assert burst < lab.writes <= 2 * (burst + 5 * rate) < 100
 
 
-def test_the_internet_follows_the_holder_of_an_exit() -> None:
+def test_internet_traffic_follows_the_failover_of_an_exit_group() -> None:
     lab = Pair(has_address=True)
     web = ip_address("198.51.100.7")
     for member in (lab.first, lab.second):
@@ -238,7 +240,7 @@ def test_the_internet_follows_the_holder_of_an_exit() -> None:
     assert_exit_is(lab.second)
 
 
-def test_a_holder_that_cannot_serve_gives_way_only_to_a_member_that_can() -> None:
+def test_a_holder_that_is_not_ready_yields_only_to_a_ready_member() -> None:
     lab = Pair(has_address=False)
     lab.second.agent.set_readiness(can_serve=False)
     lab.first.agent.set_readiness(can_serve=False)

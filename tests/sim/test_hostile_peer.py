@@ -172,7 +172,7 @@ steps = st.one_of(
         (Fleet.register, Registration(("10.66.201.0/24",), key_of(HOSTILE + 1).public)),
     ]
 )
-def test_a_revocation_removes_the_peer_and_nothing_else_whatever_it_registered(
+def test_a_revocation_removes_only_the_hostile_peer_regardless_of_its_registrations(
     delay_s: float,
     plan: list[tuple],  # type: ignore[type-arg]
 ) -> None:
@@ -240,7 +240,7 @@ def test_prefixes_that_a_peer_gave_up_do_not_pile_up() -> None:
     assert fleet.allowed_ips(1) == {key_of(HOSTILE).public: {ipaddress.ip_network(ADDRESS)}}
 
 
-def test_a_peer_cannot_keep_a_prefix_by_registering_what_agents_reject() -> None:
+def test_a_peer_cannot_keep_a_prefix_by_registering_records_that_agents_reject() -> None:
     fleet = Fleet()
     fleet.register(Registration((ADDRESS, "10.66.201.0/24")))
     fleet.look_up(1)
@@ -249,7 +249,7 @@ def test_a_peer_cannot_keep_a_prefix_by_registering_what_agents_reject() -> None
     assert fleet.allowed_ips(1) == {}
 
 
-def test_a_key_that_a_host_gave_up_does_not_lead_to_its_tunnel() -> None:
+def test_registering_another_hosts_former_key_does_not_hijack_its_tunnel() -> None:
     fleet = Fleet()
     victim = fleet.hosts[1]
     observer = fleet.hosts[2]
@@ -266,7 +266,7 @@ def test_a_key_that_a_host_gave_up_does_not_lead_to_its_tunnel() -> None:
     assert fleet.is_answered(observer, victim.eid)
 
 
-def test_a_wide_prefix_does_not_get_the_packets_of_a_host_that_is_away() -> None:
+def test_a_covering_prefix_does_not_attract_the_packets_of_an_unregistered_host() -> None:
     fleet = Fleet()
     fleet.lab.enrol(4, "10.66.4.1/32")  # it never registers
     fleet.register(Registration((AROUND_THE_HONEST,)))

@@ -7,7 +7,7 @@ import pytest
 from support.builders.state_machine import ORIGIN
 from support.sim.agents.host import Host
 from support.sim.agents.lab import Lab
-from wgmap_agent.host.assignments import SUSPENDED
+from wgmap_agent.assignment.assignments import SUSPENDED
 from wgmap_cluster.state.commands import DeletePeer, Done, SetSuspended
 
 RENEWAL_S = 330.0  # An agent repeats its registration within this time.
@@ -80,7 +80,7 @@ def test_a_new_address_is_reached_although_it_was_unknown_a_moment_ago() -> None
     assert lab.time_answer(alice, [alice.app.ping(address)]) < 0.5, lab.trace()
 
 
-def test_a_suspended_host_closes_its_tunnels_says_why_and_returns_at_once() -> None:
+def test_a_suspended_host_closes_its_tunnels_reports_why_and_reconnects_when_resumed() -> None:
     lab = start_with_tunnel(bob_follows=True)
     alice, bob = lab.hosts
     lab.apply(SetSuspended("a2", 0, True, ORIGIN))

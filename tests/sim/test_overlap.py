@@ -1,7 +1,7 @@
 """Nested prefixes: an agent's core against the real map server logic.
 
 Prefixes of a small address space are enrolled, registered and removed in any order. Meanwhile the
-agent sends packets into that space, and so caches some prefixes, whole or in pieces. Its cache must
+agent sends packets into that space, and so caches some prefixes, whole or in parts. Its cache must
 always agree with the server's tables.
 """
 
@@ -91,7 +91,7 @@ LOW, HIGH = SPACE.subnets()
 @pytest.mark.slow
 @settings(max_examples=EXAMPLES, derandomize=True, deadline=None)
 @given(st.lists(st.tuples(actions, st.sampled_from(OWNERS), prefixes), min_size=1, max_size=14))
-# A piece becomes the mapping of another peer, with a lower version than the piece had.
+# A subnet becomes the mapping of another peer, with a lower version than the subnet had.
 @example(
     [
         *[("register", 2, SPACE)] * 7,
@@ -101,7 +101,7 @@ LOW, HIGH = SPACE.subnets()
         ("send", 0, HIGH),
     ]
 )
-def test_what_an_agent_holds_is_what_the_tables_say(
+def test_the_agents_cached_mappings_agree_with_the_servers_tables(
     plan: list[tuple[str, int, IPv4Network]],
 ) -> None:
     overlay = Overlay()
@@ -112,7 +112,7 @@ def test_what_an_agent_holds_is_what_the_tables_say(
             assert overlay.held(address) in (None, overlay.served(address)), address
 
 
-def test_pieces_that_did_not_fit_into_one_answer_add_up_until_their_mapping_changes() -> None:
+def test_partial_answers_about_a_large_mapping_accumulate_until_the_mapping_changes() -> None:
     overlay = Overlay()
     overlay.lab.set_prefixes(3, *(f"10.66.7.{fourth}/32" for fourth in range(2, 250, 4)))
     overlay.register(2, IPv4Network("10.66.7.0/24"))

@@ -1,4 +1,4 @@
-"""The leader's judgement of silence, with real agents, gateways and responders."""
+"""The leader's detection of online and offline peers, with real agents, gateways and responders."""
 
 import pytest
 
@@ -24,7 +24,7 @@ class Leader:
         self._received: dict[str, int] = {}
 
     def run(self, seconds: float) -> list[tuple[str, bool]]:
-        """Lead for a time, and return the names of the peers that have come or gone."""
+        """Run the leader for a time, and return the peers that have gone online or offline."""
         lab = self._lab
         changes = []
         for _ in range(int(seconds / TICK_S)):
@@ -51,7 +51,9 @@ class Leader:
 
 
 @pytest.mark.slow
-def test_an_ephemeral_host_outlives_an_outage_that_a_host_in_the_servers_lan_hides() -> None:
+def test_an_ephemeral_host_survives_an_outage_during_which_only_a_lan_host_reaches_servers() -> (
+    None
+):
     lab = Lab(delay=0.01, servers=1, agents=3)
     neighbour, alice, bob = lab.hosts
     lab.set_peer(bob, ephemeral=True)

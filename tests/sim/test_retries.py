@@ -1,4 +1,4 @@
-"""Lookups, names, reports, and a gateway's queries and polls share one schedule."""
+"""Lookups, DNS queries, reports, and a gateway's queries and polls share one retry schedule."""
 
 from collections import Counter
 from ipaddress import ip_address
@@ -9,8 +9,8 @@ from support.sim.agents.cluster import Responder
 from support.sim.agents.lab import Lab
 from support.sim.agents.network import ALWAYS, Fault
 from support.sim.agents.wireguard import Payload
+from wgmap.protocol.assignments import Report
 from wgmap.protocol.devices import DeviceQuery
-from wgmap.protocol.following import Report
 
 UNUSED = bytes((10, 66, 99, 1))  # an overlay address
 
@@ -69,21 +69,21 @@ def preferred_server(lab: Lab) -> Responder:
 
 
 @pytest.mark.parametrize(("round_trip_s", "copies"), [(0.02, 1), (0.16, 1), (0.6, 2)])
-def test_every_question_costs_as_many_datagrams_as_a_lookup(
+def test_every_kind_of_request_is_retransmitted_as_often_as_a_lookup(
     round_trip_s: float, copies: int
 ) -> None:
     site = Site(round_trip_s)
     assert [site.lookup(), site.query(), site.name(), site.poll()] == [copies] * 4
 
 
-def test_polls_measure_the_round_trip_for_all_questions() -> None:
+def test_gateway_polls_measure_the_rtt_for_all_kinds_of_request() -> None:
     site = Site(0.02)
     site.network.delay_s = 0.08
     site.run(5.0)
     assert [site.name(), site.query(), site.lookup()] == [1, 1, 1]
 
 
-def test_a_slow_name_shows_an_overload_which_no_quick_poll_ends() -> None:
+def test_a_slow_dns_answer_signals_an_overload_that_a_quick_poll_does_not_end() -> None:
     site = Site(0.02)
     site.network.delay_s = 0.15
     responses = site.member.resolve("a1")
@@ -97,7 +97,7 @@ def test_a_slow_name_shows_an_overload_which_no_quick_poll_ends() -> None:
     assert not site.member.agent.schedule.is_overloaded
 
 
-def test_a_report_waits_for_a_distant_server() -> None:
+def test_a_report_to_a_distant_server_is_not_retransmitted_early() -> None:
     site = Site(0.4)
     site.member.call(site.member.agent.report, Report(0, "new version"))
     site.run(0.39)
@@ -105,7 +105,7 @@ def test_a_report_waits_for_a_distant_server() -> None:
     assert site.count(b"new version") == 1
 
 
-def test_a_dead_server_delays_only_one_name() -> None:
+def test_a_dead_server_delays_only_one_dns_query() -> None:
     lab = Lab(delay=0.02)
     lab.start()
     preferred_server(lab).die()
@@ -116,7 +116,7 @@ def test_a_dead_server_delays_only_one_name() -> None:
         assert lab.now - started_at == pytest.approx(expected_s)
 
 
-def test_unanswered_names_reset_no_control_tunnel() -> None:
+def test_unanswered_dns_queries_reset_no_control_tunnel() -> None:
     """Any local user can send more queries than the servers answer."""
     lab = Lab(delay=0.02)
     lab.start()

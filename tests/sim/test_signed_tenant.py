@@ -58,7 +58,7 @@ def test_an_early_packet_is_answered_after_two_round_trips(lab: Lab) -> None:
     assert [host.counter("proofs_checked") for host in lab.hosts] == [1, 1]
 
 
-def test_a_contact_by_name_takes_no_longer(lab: Lab) -> None:
+def test_a_contact_begun_by_a_dns_query_takes_no_longer_in_a_signed_tenant(lab: Lab) -> None:
     alice, bob = start_pair(lab)
     started_at = lab.now
     responses = alice.resolve(bob.name, may_contact=True)
@@ -73,7 +73,7 @@ def test_a_contact_by_name_takes_no_longer(lab: Lab) -> None:
 
 
 @pytest.mark.parametrize(("nat", "path"), [("cgnat", "direct"), ("symmetric", "relay")])
-def test_a_flow_through_nats_outlasts_renewals(lab: Lab, nat: str, path: str) -> None:
+def test_a_flow_through_nats_survives_certificate_renewals(lab: Lab, nat: str, path: str) -> None:
     alice, bob = start_pair(lab, nat)
     alice.app.ping_every(0.02, bob.eid, 200)
     lab.run(2)
@@ -96,7 +96,9 @@ CHANGES: dict[str, Callable[[Lab, Host], object]] = {
 @pytest.mark.slow
 @pytest.mark.parametrize("first", ["renewal", "rotation", "restart", "route"])
 @pytest.mark.parametrize("second", CHANGES)
-def test_a_flow_loses_nothing_by_two_changes(lab: Lab, first: str, second: str) -> None:
+def test_a_flow_loses_no_packet_across_two_renewals_rotations_restarts_or_new_routes(
+    lab: Lab, first: str, second: str
+) -> None:
     alice, bob = start_pair(lab)
     alice.app.ping_every(0.05, bob.eid, 60)
     lab.after(1, CHANGES[first], lab, bob)
@@ -105,7 +107,7 @@ def test_a_flow_loses_nothing_by_two_changes(lab: Lab, first: str, second: str) 
     assert not alice.app.unanswered
 
 
-def test_a_tunnel_that_a_new_floor_closes_returns_at_once(lab: Lab) -> None:
+def test_a_tunnel_closed_by_a_higher_certificate_floor_is_set_up_again_at_once(lab: Lab) -> None:
     """The restarted agent adopts a tunnel that it has not saved, and so without its certificate."""
     alice, bob = start_pair(lab)
     alice.app.ping_every(0.05, bob.eid, 60)
@@ -117,7 +119,7 @@ def test_a_tunnel_that_a_new_floor_closes_returns_at_once(lab: Lab) -> None:
     assert len(alice.app.unanswered) <= 3
 
 
-def test_a_new_route_is_reached(lab: Lab) -> None:
+def test_a_newly_certified_prefix_is_reachable(lab: Lab) -> None:
     alice, bob = start_pair(lab)
     lab.time_ping(alice, bob)
     lab.set_prefixes(bob.number, str(bob.eid), LAN)
@@ -148,8 +150,8 @@ def test_a_host_that_was_off_during_renewals_returns(lab: Lab) -> None:
     assert lab.time_outage(alice, bob) < 2
 
 
-def test_a_policy_grants_and_denies(lab: Lab) -> None:
-    stranger = lab.add_host(3)
+def test_access_rules_allow_and_deny_traffic_in_a_signed_tenant(lab: Lab) -> None:
+    denied_host = lab.add_host(3)
     web, db = start_pair(lab)
     lab.set_peer(web, tags=("web",))
     lab.set_peer(db, tags=("db",))
@@ -157,7 +159,7 @@ def test_a_policy_grants_and_denies(lab: Lab) -> None:
         lab.apply(command)
     lab.run(1)
     lab.time_ping(web, db)
-    denied = stranger.app.ping(db.eid)
+    denied = denied_host.app.ping(db.eid)
     renew_twice(lab)
     assert db.agent.access.grants[ip_network(web.eid)] == "tcp/5432"
     assert denied not in db.app.received

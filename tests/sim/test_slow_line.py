@@ -64,7 +64,7 @@ def test_a_name_resolves_on_a_slow_line() -> None:
     assert str(response.answer[0][0]) == str(bob.eid)
 
 
-def test_one_stall_does_not_count_as_a_slow_line() -> None:
+def test_a_single_stall_does_not_inflate_the_rtt_estimate() -> None:
     """A long round trip would delay the next failover."""
     lab = start_lab(0.02, Fault("ctl.data.reply", count=3, delay_s=ROUND_TRIP_S))
     alice, bob = lab.hosts
@@ -142,7 +142,7 @@ def test_a_slow_reply_brings_back_no_withdrawn_right(
     assert not lab.world.run(10, lambda: may_use_ssh(web, db)), lab.trace()
 
 
-def test_an_overtaken_reply_is_asked_for_again() -> None:
+def test_a_reply_overtaken_by_a_newer_update_causes_a_new_lookup() -> None:
     lab, web, db = start_pair(WIDE)
     slow = Fault("ctl.data.reply", None, web.name, count=ALWAYS, delay_s=ROUND_TRIP_S)
     lab.network.faults.append(slow)
@@ -158,7 +158,7 @@ def test_an_overtaken_reply_is_asked_for_again() -> None:
 
 
 def test_a_slow_reply_confirms_a_peer_as_of_its_request() -> None:
-    """The bound on rights counts from that time."""
+    """The maximum age of the peer's rights counts from the time of the request."""
     lab = start_lab(0.02)
     alice, bob = lab.hosts
     slow_down(lab, alice)
@@ -189,7 +189,7 @@ def test_a_gateway_on_a_slow_line_gets_answers_and_counts_polls_from_their_sendi
 
 @contextmanager
 def answers_only(site: Site) -> Iterator[list[bytes]]:
-    """Keep the feed of changes from the holder, and yield the answers that it gets."""
+    """Block the holder's feed of changes, and yield the answers that it receives."""
     client = site.first.gateway.client
     receive = client.on_datagram
     answers = []

@@ -1,4 +1,4 @@
-"""A thief has all map servers and Mallory's disk, and wants the packets between Alice and Bob.
+"""An attacker has all map servers and Mallory's disk, and targets Alice's traffic with Bob.
 
 Each attack also runs in an unsigned tenant, where it must succeed.
 """
@@ -80,7 +80,9 @@ def site(request: pytest.FixtureRequest) -> Site:
 
 @pytest.mark.parametrize("by_name", [False, *slow(True)])
 @pytest.mark.parametrize("forgery", REASONS)
-def test_a_forged_answer(site: Site, forgery: Forgery, *, by_name: bool) -> None:
+def test_a_forged_map_reply_diverts_traffic_only_in_an_unsigned_tenant(
+    site: Site, forgery: Forgery, *, by_name: bool
+) -> None:
     thief = Thief(site, site.mallory)
     thief.lie_about(site.bob, forgery)
     if by_name:
@@ -94,7 +96,9 @@ def test_a_forged_answer(site: Site, forgery: Forgery, *, by_name: bool) -> None
 
 @pytest.mark.parametrize("has_tunnel", [False, *slow(True)])
 @pytest.mark.parametrize("forgery", REASONS)
-def test_a_forged_notification(site: Site, forgery: Forgery, *, has_tunnel: bool) -> None:
+def test_a_forged_notification_allows_spoofing_only_in_an_unsigned_tenant(
+    site: Site, forgery: Forgery, *, has_tunnel: bool
+) -> None:
     if has_tunnel:
         site.time_ping(site.alice, site.bob)
         site.run(1)
@@ -109,7 +113,9 @@ def test_a_forged_notification(site: Site, forgery: Forgery, *, has_tunnel: bool
 
 
 @pytest.mark.parametrize("is_queued", [False, True])
-def test_a_true_proof_under_the_peer_id_of_anothers_tunnel(site: Site, *, is_queued: bool) -> None:
+def test_a_certificate_with_a_victims_peer_id_hijacks_only_an_unsigned_tenants_tunnel(
+    site: Site, *, is_queued: bool
+) -> None:
     site.bob.is_connected = not is_queued
     site.alice.app.ping(site.bob.eid)
     site.run(0.1 if is_queued else 1)
@@ -124,7 +130,7 @@ def test_a_true_proof_under_the_peer_id_of_anothers_tunnel(site: Site, *, is_que
     assert bool(thief.forged) != site.is_signed
 
 
-def test_the_thief_enrols_a_host_with_anothers_address(site: Site) -> None:
+def test_an_attacker_can_enrol_a_host_with_a_victims_address_only_if_unsigned(site: Site) -> None:
     spec = site.spec(site.bob.name)
     site.tamper(DeletePeer(site.bob.name, 0, ORIGIN))
     site.tamper(groups.add(NewPeer("a4", 0, spec, state_machine.key(4))))
@@ -138,7 +144,7 @@ def test_the_thief_enrols_a_host_with_anothers_address(site: Site) -> None:
     assert site.has_rejected(Reason.UNSIGNED) == site.is_signed
 
 
-def test_the_thief_assigns_anothers_address_to_a_host(site: Site) -> None:
+def test_an_attacker_can_reassign_a_victims_address_only_in_an_unsigned_tenant(site: Site) -> None:
     site.replace_bob(site.mallory.name, prefixes=site.spec(site.bob.name).prefixes)
     ping = site.alice.app.ping(site.bob.eid)
     site.run(1)
@@ -147,7 +153,9 @@ def test_the_thief_assigns_anothers_address_to_a_host(site: Site) -> None:
 
 
 @pytest.mark.parametrize("has_own_certificate", [False, True])
-def test_the_thief_gives_anothers_name_to_a_host(site: Site, *, has_own_certificate: bool) -> None:
+def test_a_victims_name_given_to_another_host_fails_verification_in_a_signed_tenant(
+    site: Site, *, has_own_certificate: bool
+) -> None:
     own = site.spec(site.mallory.name).certificate
     site.replace_bob(site.mallory.name, new_name=site.bob.name)
     if has_own_certificate:
@@ -167,7 +175,9 @@ def test_the_thief_gives_anothers_name_to_a_host(site: Site, *, has_own_certific
 
 
 @pytest.mark.parametrize("origin", ["the victim", "the thief", "a stolen phone"])
-def test_the_thief_adds_a_phone_with_anothers_address(site: Site, origin: str) -> None:
+def test_an_attacker_can_add_a_device_with_a_victims_address_only_if_unsigned(
+    site: Site, origin: str
+) -> None:
     victim = site.add_device(4, POOL[4])
     stolen = site.add_device(5, POOL[5])
     phone = Device(site.network, 5, victim.eid, "keep")  # with the stolen one's key
@@ -193,7 +203,9 @@ def test_the_thief_adds_a_phone_with_anothers_address(site: Site, origin: str) -
 
 
 @pytest.mark.parametrize("renewals", [1, 2])
-def test_a_deleted_host_ends_with_the_second_renewal(site: Site, renewals: int) -> None:
+def test_a_deleted_hosts_certificate_is_rejected_after_the_second_renewal(
+    site: Site, renewals: int
+) -> None:
     thief = Thief(site, site.mallory)
     site.mallory.power_off()
     site.apply(DeletePeer(site.mallory.name, 0, ORIGIN))
@@ -223,7 +235,7 @@ def test_renewals_close_the_tunnels_whose_deletion_the_servers_conceal(site: Sit
     assert site.alice.app.delivery(pings).lost == (2 if site.is_signed else 0)
 
 
-def test_a_host_calls_another_customer_without_a_policy(site: Site) -> None:
+def test_a_fence_blocks_a_host_of_another_customer_even_without_a_policy(site: Site) -> None:
     site.set_peer(site.bob, tags=(f"{FENCE}=1",))
     site.set_peer(site.mallory, tags=(f"{FENCE}=2",))
     site.run(1)

@@ -35,7 +35,9 @@ def assert_no_traffic(lab: Lab) -> None:
 
 
 @pytest.mark.parametrize("duration_s", [60.0, 30 * 86400.0])
-def test_tunnels_close_at_once_and_return_by_themselves(lab: Lab, duration_s: float) -> None:
+def test_tunnels_close_at_a_tenants_suspension_and_return_when_it_is_resumed(
+    lab: Lab, duration_s: float
+) -> None:
     alice, bob = lab.hosts
     lab.apply(SUSPEND)
     lab.run(0.1)
@@ -48,7 +50,7 @@ def test_tunnels_close_at_once_and_return_by_themselves(lab: Lab, duration_s: fl
     assert lab.time_ping(bob, alice) < 0.5, lab.trace()
 
 
-def test_a_host_that_ignores_it_reaches_nobody_through_a_server_that_is_cut_off(
+def test_a_host_that_ignores_the_suspension_reaches_no_peer_through_a_partitioned_server(
     lab: Lab,
 ) -> None:
     alice, bob = lab.hosts

@@ -54,7 +54,7 @@ def test_a_revoked_device_and_a_revoked_host_are_dropped_within_5_s(site: Site) 
     site.wait_until(lambda: not known_keys(), CHANGE_S)
 
 
-def test_a_double_jump_is_over_within_5_s(site: Site) -> None:
+def test_traffic_resumes_within_5_s_after_both_ends_change_their_addresses(site: Site) -> None:
     site.server.move("192.0.2.98")
     site.first.move("192.0.2.99")
     assert site.time_outage(site.phone, site.server, CHANGE_S + 0.5) < CHANGE_S

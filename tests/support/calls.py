@@ -1,4 +1,4 @@
-"""A measure of work for tests, which assert no times."""
+"""Counts function calls, so that tests can bound work without asserting on time."""
 
 import cProfile
 import pstats

@@ -19,14 +19,14 @@ _PROHIBITED_ERRORS = (errno.EHOSTUNREACH, errno.EACCES)  # for ICMP and for ICMP
 
 
 class Outcome(StrEnum):
-    """The fate of a connection."""
+    """The result of a connection attempt."""
 
     ARRIVED = "arrived"
     PROHIBITED = "prohibited"
 
 
 def never_limit_icmp(netns: str) -> None:
-    """Make a host answer every denied packet."""
+    """Turn off a host's ICMP rate limits, so that it answers every denied packet."""
     settings = "net.ipv4.icmp_ratelimit=0", "net.ipv6.icmp.ratelimit=0"
     Namespace(netns).run("sysctl", "-qw", *settings)
 

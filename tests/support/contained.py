@@ -69,9 +69,9 @@ def _furnish() -> None:
     """Mount a new /proc and empty run directories, and bring loopback up."""
     _checked(_libc.mount(b"none", b"/", None, MS_REC | MS_PRIVATE, None), "mount /")
     _checked(_libc.mount(b"proc", b"/proc", b"proc", 0, None), "mount /proc")
-    for folder in PRIVATE:
-        Path(folder).mkdir(parents=True, exist_ok=True)
-        _checked(_libc.mount(b"tmpfs", folder.encode(), b"tmpfs", 0, None), f"mount {folder}")
+    for directory in PRIVATE:
+        Path(directory).mkdir(parents=True, exist_ok=True)
+        _checked(_libc.mount(b"tmpfs", directory.encode(), b"tmpfs", 0, None), f"mount {directory}")
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
 
 

@@ -108,7 +108,7 @@ class Sent(NamedTuple):
 
 
 class _AgentWithoutTunnels(Agent):
-    """Makes no tunnel of a mapping, so that only the test subscribes to peers and looks them up."""
+    """An agent core that sets up no tunnels, so that only the test subscribes and looks up."""
 
     def _on_lookup_finished(self, *_: object) -> None:
         pass
@@ -118,7 +118,7 @@ class _AgentWithoutTunnels(Agent):
 
 
 class _SwitchedOff:
-    """Takes the place of a component, and ignores its events."""
+    """A stub that replaces a component of the agent's core, and ignores its events."""
 
     def on_servers_changed(self, *_: object) -> None:
         pass
@@ -224,7 +224,7 @@ class Control:
         return next(iter(self._take_finished()), None)
 
     def dispatch(self, now: float) -> None:
-        """Have the agent pass on the events of its components, and note those that tests read."""
+        """Have the agent dispatch its components' events, and record those that tests read."""
         self._agent._dispatch(now)
         for event in self._events.dispatched:
             if isinstance(event, LookupFinished):
@@ -288,7 +288,7 @@ class Control:
 
 
 def schedule_for(*addresses: IPv6Address) -> Callable[[], RetrySchedule]:
-    """Return a gateway's source of a schedule, whose servers are preferred in the given order."""
+    """Return the factory of a gateway's retry schedule, with servers preferred in this order."""
     infos = tuple(
         replace(info(number), control_address=address)
         for number, address in enumerate(addresses, 1)

@@ -1,4 +1,4 @@
-"""The kernel's stores of IPv6 fragments: its own, and that of connection tracking."""
+"""The kernel's reassembly queues for IPv6 fragments: its own, and that of conntrack."""
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -9,8 +9,8 @@ STORES = "net.ipv6.ip6frag", "net.netfilter.nf_conntrack_frag6"
 
 
 @contextmanager
-def no_room_for_fragments(lab: Lab, *namespaces: str) -> Iterator[None]:
-    """Make the stores refuse every fragment during the block, as they do under a flood."""
+def full_reassembly_queues(lab: Lab, *namespaces: str) -> Iterator[None]:
+    """Make IPv6 reassembly refuse every fragment during the block, as it does under a flood."""
     # The kernel keeps the low threshold at or below the high one.
     names = [f"{store}_{bound}_thresh" for store in STORES for bound in ("low", "high")]
     with ExitStack() as stack:

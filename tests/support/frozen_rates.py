@@ -6,7 +6,7 @@ from wgmap.net.nftables import meters
 
 
 def freeze_rates(monkeypatch: pytest.MonkeyPatch, burst: int | None = None) -> None:
-    """Make buckets that neither refill nor expire, so no count depends on the machine's speed.
+    """Make token buckets neither refill nor expire, so no count depends on the machine's speed.
 
     This holds for the rules that are rendered from now on. ``burst`` replaces that of each rate.
     """

@@ -69,8 +69,8 @@ def leftovers(directory: Path) -> list[str]:
 
 def _processes_of(lab: str, directory: Path) -> list[str]:
     """List the live processes whose command line names the lab's interfaces or files."""
-    folders = f"{directory}/", f"{topology.paths(directory).run}/"
-    marks = (topology.interface_prefix(lab), topology.netns_prefix(lab), *folders)
+    directories = f"{directory}/", f"{topology.paths(directory).run}/"
+    marks = (topology.interface_prefix(lab), topology.netns_prefix(lab), *directories)
     lines = []
     for process in psutil.process_iter(["cmdline"]):
         line = " ".join(process.info["cmdline"] or ())
@@ -119,7 +119,7 @@ def running_lab(directory: Path, *options: str) -> Iterator[Lab]:
 
 
 class SettlingLab(Lab):
-    """A lab in which an operator's command returns when its effect is there."""
+    """A lab in which an operator's command returns only once it has taken effect everywhere."""
 
     def wgmap(
         self,
@@ -144,7 +144,7 @@ class SettlingLab(Lab):
 
 @contextmanager
 def settling_lab(directory: Path, *options: str) -> Iterator[SettlingLab]:
-    """Like ``running_lab``, for a patient lab that waits for the effect of each command."""
+    """Like ``running_lab``, but with long timeouts, and each command waits for its effect."""
     with running_lab(directory, "--patient", *options):
         yield SettlingLab(directory)
 
@@ -176,7 +176,7 @@ def bare_underlay(plan: Topology) -> Iterator[Underlay]:
 
 
 def add_anew(lab: Lab, server: ServerEntry, *options: str, inviter: ServerEntry) -> None:
-    """Empty the disk of a stopped server, let it join as docs/servers.md says, and start it."""
+    """Wipe a stopped server, let it join as docs/operate/servers.md says, and start it."""
     shutil.rmtree(server.state_dir)
     invitation = lab.wgmap("server", "invite", server.name, *options, server=inviter)
     founding.join(server.netns, server.config, invitation)

@@ -36,7 +36,7 @@ def _marked(mark: pytest.MarkDecorator, values: Iterable[Any]) -> "list[Paramete
 
 
 def split_products(items: Iterable[pytest.Item]) -> None:
-    """Spread the cases of each test with the marker ``pairwise`` over the lanes.
+    """Spread the cases of each ``pairwise`` test over the quick, slow and drill test runs.
 
     The quick lane keeps each value of each parameter, CI keeps each pair of values, and the rest of
     the product becomes drills. No case moves to an earlier lane than its own markers give it.

@@ -1,4 +1,4 @@
-"""Observes on real hosts that the query for a name begins a contact."""
+"""Checks on real hosts that a DNS query for a peer's name begins a tunnel setup."""
 
 from collections.abc import Callable
 
@@ -8,14 +8,14 @@ from wgmap_chaos.lab.inventory import AgentEntry
 
 
 def count_name_contacts(lab: Lab, agent: AgentEntry) -> int:
-    """Return the number of an agent's queries that have carried the nonce of a contact."""
+    """Return how many of an agent's DNS queries have begun a contact (a tunnel setup)."""
     return int(lab.agent_status(agent)["counters"].get("lookup_by_name", 0))
 
 
 def assert_query_sets_up_tunnel(
     lab: Lab, source: AgentEntry, target: AgentEntry, query: Callable[[], object]
 ) -> None:
-    """Make two hosts strangers, and assert that ``query`` alone brings their tunnel up.
+    """Make two hosts forget each other; assert that ``query`` alone brings their tunnel up.
 
     The query is repeated, because none begins a contact after a slow reply of a busy machine.
     """

@@ -132,8 +132,8 @@ def netbed(prefix: str) -> Iterator[Netbed]:
 
 
 @contextmanager
-def room_for_devices(count: int) -> Iterator[None]:
-    """Allow ``count`` more wireguard-go processes; each needs an inotify instance."""
+def raised_inotify_limit(count: int) -> Iterator[None]:
+    """Raise the inotify limit for ``count`` more wireguard-go processes, which need one each."""
     limit = Path("/proc/sys/fs/inotify/max_user_instances")
     before = int(limit.read_text())
     limit.write_text(str(before + count))
@@ -211,5 +211,5 @@ def _nodad(address: str) -> tuple[str, ...]:
     return ("nodad",) if ":" in address else ()
 
 
-def _glob(folder: Path, pattern: str) -> list[Path]:
-    return sorted(folder.glob(pattern)) if folder.is_dir() else []
+def _glob(directory: Path, pattern: str) -> list[Path]:
+    return sorted(directory.glob(pattern)) if directory.is_dir() else []

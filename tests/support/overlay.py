@@ -8,7 +8,7 @@ from wgmap.addresses import IPNetwork
 
 
 def up_prefixes(namespace: Namespace) -> set[IPNetwork]:
-    """Return the prefixes in the agent's up sets, as the program nft lists them."""
+    """Return the prefixes with an established tunnel, from the agent's nftables sets."""
     # For a whole ruleset with an owned table, Debian 12's nft prints invalid JSON.
     listing = json.loads(namespace.run("nft", "-j", "list", "sets"))["nftables"]
     sets = [item["set"] for item in listing if "set" in item]

@@ -1,4 +1,4 @@
-"""Empty a chain in the owned twin of an agent's table, for the control of a test.
+"""Empty a chain in the twin (the flush-proof copy) of an agent's nftables table, for a test.
 
 Only the owner's socket can do that, so we borrow it from the paused agent. The agent writes the
 twin anew when it repairs the lasting table.

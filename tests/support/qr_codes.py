@@ -23,18 +23,18 @@ def decode(image: Path) -> str:
     return subprocess.check_output(["zbarimg", *options, image], text=True)
 
 
-def _decode_modules(is_light: Sequence[Sequence[bool]], folder: Path) -> str:
+def _decode_modules(is_light: Sequence[Sequence[bool]], directory: Path) -> str:
     """Draw rows of modules as a PBM image, and decode that."""
     rows = [" ".join(f"{int(not each)} " * PIXELS_PER_MODULE for each in row) for row in is_light]
     pixels = "\n".join(row for row in rows for _ in range(PIXELS_PER_MODULE))
     size = f"{len(is_light[0]) * PIXELS_PER_MODULE} {len(is_light) * PIXELS_PER_MODULE}"
-    image = folder / "code.pbm"
+    image = directory / "code.pbm"
     image.write_text(f"P1\n{size}\n{pixels}\n")
     return decode(image)
 
 
-def decode_terminal(output: str, folder: Path) -> str:
+def decode_terminal(output: str, directory: Path) -> str:
     """Decode the code that a terminal shows for this output."""
     lines = WHITE_ON_BLACK.findall(output)
     halves = [[HALVES[character][half] for character in line] for line in lines for half in (0, 1)]
-    return _decode_modules(halves, folder)
+    return _decode_modules(halves, directory)

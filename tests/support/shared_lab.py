@@ -32,8 +32,8 @@ THREE_SERVERS = ("--patient",) if stalls.SEED else ()
 class SharedLab:
     """Starts the lab on first use, and again after a test has broken it."""
 
-    def __init__(self, folders: pytest.TempPathFactory, stack: ExitStack) -> None:
-        self._folders = folders
+    def __init__(self, directories: pytest.TempPathFactory, stack: ExitStack) -> None:
+        self._directories = directories
         self._stack = stack
         self._lab: Lab | None = None
         self._options: tuple[str, ...] = ()
@@ -44,7 +44,7 @@ class SharedLab:
             return Lab(Path(os.environ["WGMAP_LAB"]))
         if self._lab is None or options != self._options:
             self.close()
-            directory = self._folders.mktemp("lab")
+            directory = self._directories.mktemp("lab")
             self._lab = self._stack.enter_context(running_lab(directory, *options))
             self._options = options
         return self._lab
@@ -121,7 +121,7 @@ def lab(request: pytest.FixtureRequest, shared_lab: SharedLab) -> Iterator[Lab]:
     yield running
     shared_lab.release(running)
     if request.node is _last_user(request.session):
-        shared_lab.close()  # Even when idle it takes a quarter of a processor.
+        shared_lab.close()  # Even when idle it takes a quarter of a CPU.
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""Provoke stalls, as a busy machine has them: one process after another stands still for a moment.
+"""Inject stalls as on a busy machine: one process after another is paused for a moment.
 
 With ``WGMAP_STALLS=SEED``, this happens to the daemons of patient labs, shared labs and fleets.
 """

@@ -58,7 +58,7 @@ async def eventually(
 
 
 def _poll_intervals(what: Description, timeout_s: float) -> Iterator[float]:
-    """Yield pauses of a tenth of the time waited: short waits end promptly, long ones are cheap."""
+    """Yield poll intervals of a tenth of the time waited, so that long waits use little CPU."""
     start = time.monotonic()
     while (waited_s := time.monotonic() - start) < timeout_s:
         yield min(max(waited_s / 10, MIN_POLL_S), MAX_POLL_S)

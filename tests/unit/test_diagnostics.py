@@ -20,7 +20,7 @@ class Gone:
         raise ConnectionRefusedError
 
 
-def test_hosts_that_are_gone_are_described_all_the_same(tmp_path: Path) -> None:
+def test_a_failure_report_also_describes_hosts_that_were_taken_down(tmp_path: Path) -> None:
     log = tmp_path / "log"
     log.write_text("".join(f"2026-12-01T10:00:{n:02}.000 message {n}\n" for n in range(60)))
     hosts = [Gone("a1", (log,)), Gone("a2", (tmp_path / "none",))]
@@ -31,7 +31,7 @@ def test_hosts_that_are_gone_are_described_all_the_same(tmp_path: Path) -> None:
     assert lines[-1].endswith("message 59")
 
 
-def test_a_coroutine_that_is_broken_off_from_outside_says_where_it_waited() -> None:
+def test_a_failure_report_shows_where_an_interrupted_coroutine_was_waiting() -> None:
     async def waits() -> None:
         asyncio.get_running_loop().call_soon(exit, "as a timeout does, from below the loop")
         await asyncio.sleep(60)

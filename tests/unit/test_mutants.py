@@ -1,4 +1,4 @@
-"""Each fault that is put into a copy of the product has its place in the code as it is now."""
+"""Each mutant (a fault injected into a copy of the product) still matches the current code."""
 
 import re
 import tomllib
@@ -15,12 +15,14 @@ FAULTS = [
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_a_fault_changes_one_place(fault: dict[str, str]) -> None:
+def test_each_mutant_matches_exactly_one_place_in_the_code(fault: dict[str, str]) -> None:
     assert (ROOT / fault["file"]).read_text().count(fault["old"]) == 1
     assert fault["old"] != fault["new"]
 
 
-def test_the_documents_say_which_test_notices_each_fault() -> None:
+def test_the_documents_name_the_test_that_catches_each_mutant() -> None:
     table = tomllib.loads((ROOT / "scripts/mutants/product.toml").read_text())["mutant"]
-    rows = re.findall(r"^\| (.+) \| `(tests/.+)` \|$", (ROOT / "docs/testing.md").read_text(), re.M)
+    rows = re.findall(
+        r"^\| (.+) \| `(tests/.+)` \|$", (ROOT / "docs/internals/testing.md").read_text(), re.M
+    )
     assert rows == [(fault["name"], fault["test"]) for fault in table]

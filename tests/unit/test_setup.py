@@ -52,7 +52,7 @@ def checkout(tmp_path: Path) -> Path:
 
 
 @needs_root
-def test_sudo_make_returns_its_files_even_after_a_failure(checkout: Path) -> None:
+def test_sudo_make_restores_the_ownership_of_its_files_even_after_a_failure(checkout: Path) -> None:
     outside = checkout.parent / "outside"
     outside.touch()
     recipe = "mkdir -p build/roots .lab/state .lab/log; ln -s ../outside link; exit 7"
@@ -64,7 +64,7 @@ def test_sudo_make_returns_its_files_even_after_a_failure(checkout: Path) -> Non
 
 @needs_root
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_an_interrupted_command_cleans_up_before_its_files_are_returned(
+def test_an_interrupted_command_cleans_up_before_file_ownership_is_restored(
     checkout: Path, number: signal.Signals
 ) -> None:
     script = "trap 'sleep 0.1; touch last; exit 7' INT TERM; echo; while :; do sleep 0.1; done"

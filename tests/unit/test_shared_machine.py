@@ -4,7 +4,7 @@ from wgmap_agent import config as agent
 from wgmap_cluster import config as server
 
 
-def test_no_interface_and_no_port_is_used_twice() -> None:
+def test_an_agent_and_a_map_server_share_no_default_interface_or_port() -> None:
     tunnels = (
         agent.ControlSection(),
         agent.DataSection(),

@@ -22,7 +22,7 @@ def pid(monkeypatch: pytest.MonkeyPatch) -> Iterator[int]:
         process.kill()
 
 
-def test_a_process_stalls_repeatedly_and_runs_in_the_end(pid: int) -> None:
+def test_a_process_is_stalled_repeatedly_and_resumed_at_the_end(pid: int) -> None:
     with stalls.stalling(lambda: [pid], seed=1):
         wait_until(lambda: is_stopped(pid), "a stall")
         wait_until(lambda: not is_stopped(pid), "its end")

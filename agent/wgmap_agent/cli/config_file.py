@@ -12,7 +12,7 @@ from wgmap.addresses import parse_network
 from wgmap.config import to_toml
 from wgmap.errors import ConfigError
 from wgmap.files import create_file, replace_file
-from wgmap.protocol.following import MAX_ROUTES
+from wgmap.protocol.assignments import MAX_ROUTES
 from wgmap_agent import config
 
 
@@ -55,7 +55,10 @@ def offer_routes(path: Path, routes: Iterable[str], *, is_managed: bool) -> None
 
 
 def keep_local(path: Path, prefixes: Iterable[str], *, keeps_none: bool = False) -> None:
-    """Write ``underlay.local_networks``, if any are given or ``keeps_none``. Raises ConfigError."""
+    """Write ``underlay.local_networks`` if prefixes are given. Raises ConfigError.
+
+    With ``keeps_none``, an empty list is written, which lets the overlay hide local networks.
+    """
     try:
         networks = [str(parse_network(prefix)) for prefix in prefixes]
     except ValueError as error:
@@ -67,7 +70,7 @@ def keep_local(path: Path, prefixes: Iterable[str], *, keeps_none: bool = False)
 
 
 def set_flags(path: Path, **flags: bool) -> None:
-    """Write those keys of ``[agent]`` that are true. Raises ConfigError."""
+    """Write the given flags into ``[agent]``, skipping false ones. Raises ConfigError."""
     for key, is_set in flags.items():
         if is_set:
             set_option(path, key, is_set)

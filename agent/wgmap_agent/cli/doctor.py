@@ -46,7 +46,8 @@ from wgmap_agent.host.firewall.table import Table
 from wgmap_agent.host.names.dns import LISTEN
 from wgmap_agent.host.store import learned_servers, load_trust
 
-PROBE_TIMEOUTS_S = (0.7, 0.7, ANSWER_TIMEOUT_S - 1.4)  # The last attempt waits for a slow line.
+# The last attempt allows for a high-latency link.
+PROBE_TIMEOUTS_S = (0.7, 0.7, ANSWER_TIMEOUT_S - 1.4)
 TUNNEL_TIMEOUT_S = ANSWER_TIMEOUT_S + 0.5  # for a lookup through the control tunnels
 FALLBACK_PORT = 443  # Networks that block other UDP often allow this port, for QUIC.
 MAX_CLOCK_OFFSET_S = 30
@@ -117,7 +118,7 @@ def _check_agent(config: AgentConfig, *, is_connected: bool) -> Iterator[Finding
         # The probes report why the map servers are blocked.
         if problem["peer"] is None and not problem["what"].startswith((BLOCKED, SHUT_OUT)):
             yield failed("agent", problem["what"], problem["fix"])
-    if status["registered"] and is_connected:  # A revoked host has an old acknowledgement.
+    if status["registered"] and is_connected:  # A revoked host still has an old registration.
         yield passed("agent", f"it runs as {config.agent.name} and is registered")
     gateway = status.get("gateway")
     if gateway and not status["problems"]:
@@ -152,13 +153,13 @@ def _check_tls(status: control_client.Json, *, is_connected: bool) -> Iterator[F
                 "without UDP, the server needs control.tls_port = 443; if this network has a proxy,"
                 " set https_proxy for the agent"
             )
-            yield warned("TLS", f"{server['name']} is not reached at {tls_error}", advice)
+            yield warned("TLS", f"{server['name']} is unreachable at {tls_error}", advice)
 
 
 def _check_servers(
     config: AgentConfig, servers: Sequence[ServerInfo], *, is_connected: bool
 ) -> Iterator[Finding]:
-    """Probe the map servers outside the tunnels, and compare the clock with theirs.
+    """Probe the map servers outside the tunnels, and compare this host's clock with theirs.
 
     ``is_connected`` is whether a server has answered through its tunnel.
     """
@@ -201,9 +202,10 @@ def _check_servers(
 def _probe_all(
     mark: int, servers: Sequence[ServerInfo], resolved: Resolved, port: int | None
 ) -> tuple[list[str], list[Reflection | str]]:
-    """Probe all servers at ``port`` (None: their own). Return an endpoint and a result for each.
+    """Send NAT probes to all map servers; return the list of endpoints and the list of results.
 
-    The endpoint is the first that has answered, or else the server's first.
+    ``port`` replaces the servers' own ports, unless it is None. A server's endpoint is the first
+    that has answered, or else its first one.
     """
     with ThreadPoolExecutor(len(servers)) as pool:
         results = list(pool.map(partial(_probe_server, mark, resolved, port), servers))
@@ -225,7 +227,7 @@ def _probe_server(
 
 
 def _probe(mark: int, server: ServerInfo, endpoint: Endpoint) -> Reflection | str:
-    """Return a server's answer to a probe, or the reason why there is none."""
+    """Send a NAT probe to a map server; return its reply, or the reason why there is none."""
     nonce = secrets.token_bytes(nat_probe.NONCE_BYTES)
     probe = nat_probe.probe(nat_probe.mac_key(server.control_key), nonce)
     address, port = endpoint
@@ -242,7 +244,7 @@ def _probe(mark: int, server: ServerInfo, endpoint: Endpoint) -> Reflection | st
             except TimeoutError:
                 continue
             except PermissionError:
-                return "this host's firewall lets nothing out"
+                return "this host's firewall blocks outgoing packets"
             except OSError as error:
                 return error.strerror or str(error)
         if any(nonce in packet for packet in _captured_packets(capture)):
@@ -261,7 +263,7 @@ def _captured_packets(capture: socket.socket) -> Iterator[bytes]:
 
 
 def _check_firewall(config: AgentConfig, servers: Sequence[ServerInfo]) -> list[Finding]:
-    """Test the openings of this host's own firewall, if the agent runs."""
+    """Test that this host's firewall admits the packets that the running agent needs."""
     try:
         status = control_client.request(config.agent.socket, {"op": "status"})
         with closing(Table(config.tun.interface, config.data.interface)) as tables:
@@ -316,7 +318,7 @@ def _check_names(config: AgentConfig) -> Iterator[Finding]:
 
 
 def _check_access_rules(config: AgentConfig) -> Iterator[Finding]:
-    """Say that the host is under a policy, and what that means for saving its ruleset."""
+    """Report that an ACL is enforced on this host, and how that affects a saved nft ruleset."""
     interfaces = config.tun.interface, config.data.interface
     with suppress(NetworkError), closing(Table(*interfaces)) as tables:
         if tables.access.read_grants() is not None:
@@ -326,5 +328,5 @@ def _check_access_rules(config: AgentConfig) -> Iterator[Finding]:
 
 
 def _check_local_networks(config: AgentConfig) -> list[Finding]:
-    """Warn of networks that overlap with the overlay."""
+    """Warn of this host's local networks that overlap with the overlay."""
     return [warned("routes", note.what, note.fix) for note in local_networks.read_notes(config)]

@@ -14,7 +14,7 @@ STATE_ORDER = ("silent", "pending", "up", "idle")  # tunnels with problems first
 
 
 def format_tenants(machine: Json) -> str:
-    """Format the status of a shared gateway's machine."""
+    """Format the status of a shared gateway's machine and of the tenants that it serves."""
     role = "has the floating address" if machine["has_address"] else "stands by"
     lines = [f"Seat {machine['seat']} of the gateway {machine['gateway']} {role}."]
     lines += [f"problem: {problem}" for problem in machine["problems"]]
@@ -59,7 +59,7 @@ def format_status(status: Json) -> str:
 
 
 def _format_health(status: Json) -> str:
-    """Format the host and its state. Its own problems come first: they may explain the others."""
+    """Format the host's health summary. Its own problems come first, as they may cause others."""
     problems = [problem for problem in status["problems"] if problem["peer"] is None]
     if not status["registered"] and not problems:
         description = "no map server has acknowledged this host"
@@ -81,7 +81,7 @@ def _format_health(status: Json) -> str:
 
 
 def _format_notes(notes: list[Json]) -> str:
-    """Format one note for each remedy."""
+    """Format the notes of the status, showing only one of those that have the same fix."""
     examples = {note["fix"]: note["what"] for note in notes}
     lines = [f"{bold('note')}: {what}: {fix}" for fix, what in examples.items()]
     if len(notes) > len(lines):
@@ -107,7 +107,7 @@ def _format_group(group: Json) -> str:
 
 
 def describe_gateway(gateway: Json) -> str:
-    """Describe the ``gateway`` of the status in one line."""
+    """Summarize the ``gateway`` section of the agent's status in one line."""
     place = f"for {gateway['group']} on UDP port {gateway['port']}"
     description = f"standby {place}; known devices: {gateway['known']}"
     if gateway["is_active"]:

@@ -40,7 +40,7 @@ SystemCallFilter=pidfd_getfd
 
 
 def enable(path: Path, key_text: str, resolvers: Sequence[IPAddress] = ()) -> Json:
-    """Set the gateway and its resolver up. Raises WgmapError.
+    """Configure and start the gateway and its DNS resolver. Raises WgmapError.
 
     ``path`` is the agent's configuration file, and ``key_text`` the group's private key.
     ``resolvers``, if any, are saved as ``gateway.resolvers``. Returns the ``gateway`` of the
@@ -81,7 +81,7 @@ def enable(path: Path, key_text: str, resolvers: Sequence[IPAddress] = ()) -> Js
 
 
 def _check_host(path: Path, status: Json) -> None:
-    """Raise ConfigError if the gateway could not run here. Nothing has been changed yet."""
+    """Raise ConfigError, before any change, if this host cannot run a gateway."""
     if not unit.is_installed(UNIT, path):
         raise ConfigError(
             f"systemd does not run the agent with {path}; install the package wgmap-agent,"
@@ -97,7 +97,10 @@ def _check_host(path: Path, status: Json) -> None:
 
 
 def _check_key(key: PrivateKey, group: Json) -> None:
-    """Raise ConfigError unless this is the group's key. The saved one may be the only copy."""
+    """Raise ConfigError unless ``key`` matches the group's public gateway key.
+
+    A wrong key must not overwrite the saved one, which may be the only copy.
+    """
     name = group["name"]
     expected = group["gateway_key"]
     if expected == str(key.public):
@@ -112,7 +115,7 @@ def _check_key(key: PrivateKey, group: Json) -> None:
 
 
 def _write_key(path: Path, key: PrivateKey, state_dir: Path) -> bool:
-    """Save the key for the owner of ``state_dir``; return whether that changed the file.
+    """Save the gateway key, owned like ``state_dir``; return whether the file has changed.
 
     Raises ConfigError.
     """
@@ -130,7 +133,7 @@ def _write_key(path: Path, key: PrivateKey, state_dir: Path) -> bool:
 
 
 def _write_public(path: Path, text: str) -> bool:
-    """Write a file that all users, such as dnsmasq's, may read; return whether it differed.
+    """Write a world-readable file, such as dnsmasq's; return whether its content has changed.
 
     Raises ConfigError.
     """
@@ -175,6 +178,6 @@ def _wait_for_gateway(settings: AgentConfig) -> Json:
 
 
 def resolver_settings(settings: AgentConfig, pools: Iterable[str]) -> str:
-    """Return the file for dnsmasq, which listens at the first address of each pool."""
+    """Return the configuration for dnsmasq, which listens on each device pool's first address."""
     addresses = (str(ip_network(pool)[1]) for pool in pools)
     return f"# Written by wgmap-agent enable-gateway.\n{dnsmasq.make_config(settings, addresses)}"

@@ -1,24 +1,28 @@
-"""The findings of ``join`` and ``doctor`` about networks that overlap with the overlay."""
+"""Warnings of ``join`` and ``doctor`` about local networks that overlap with the overlay."""
 
 import asyncio
 
 from wgmap.addresses import IPNetwork
 from wgmap.errors import ConflictError
 from wgmap.net.iproute import Network
+from wgmap_agent.assignment import overlaps
 from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.problems import Note
-from wgmap_agent.host import desired, overlaps
+from wgmap_agent.host import desired
 
 
 def read_notes(config: AgentConfig) -> list[Note]:
-    """Return ``overlaps.notes``, whether the agent runs or not. Raises NetworkError."""
+    """Return notes about local networks that overlap with the overlay. Raises NetworkError.
+
+    This reads the kernel's state, so the agent need not run.
+    """
     return list(overlaps.notes(config, _read_lost(config)))
 
 
 def check_is_chosen(config: AgentConfig) -> None:
-    """Raise ConflictError if the overlay would hide a network, and the owner has not chosen.
+    """Raise ConflictError if the overlay would hide a local network without the owner's consent.
 
-    The session that runs ``join`` may come from there. Raises NetworkError too.
+    The SSH session that runs ``join`` may come from that network. Also raises NetworkError.
     """
     if config.underlay.has_chosen or not (lost := _read_lost(config)):
         return

@@ -17,6 +17,7 @@ from wgmap.cli.output import echo
 from wgmap.cli.program import (
     JSON_OPTION,
     PATH,
+    Program,
     finalize,
     global_option,
     global_value,
@@ -28,9 +29,10 @@ from wgmap.cli.progress import Progress
 from wgmap.errors import ExitCode
 from wgmap_agent import paths
 from wgmap_agent.cli import formatting
+from wgmap_agent.cli.help import EXAMPLES, SECTIONS
 from wgmap_agent.host import control_client
 from wgmap_agent.host.control_client import Json
-from wgmap_agent.tenants.launcher import PROGRAMS
+from wgmap_agent.shared_gateway.launcher import PROGRAMS
 
 SOCKET_OPTION = global_option(
     "--socket", type=PATH, help=f"Control socket of the agent. Default: {paths.SOCKET}."
@@ -63,7 +65,7 @@ tenants_dir_option = click.option(
 address_argument = click.argument("address", help="An overlay address, or the name of a peer.")
 
 
-@click.group("wgmap-agent")
+@click.group("wgmap-agent", cls=Program, sections=SECTIONS, examples=EXAMPLES)
 def program() -> None:
     """Run and query the wgmap agent, which sets up this host's tunnels on demand."""
 
@@ -111,7 +113,7 @@ def check_config(file: Path, tenants: bool) -> None:
     """
     from wgmap.config import load  # noqa: PLC0415  # slow to import
     from wgmap_agent.config import validate  # noqa: PLC0415
-    from wgmap_agent.tenants.config import TenantsConfig  # noqa: PLC0415
+    from wgmap_agent.shared_gateway.config import TenantsConfig  # noqa: PLC0415
 
     if tenants:
         load(file, TenantsConfig)
@@ -136,7 +138,7 @@ def check_config(file: Path, tenants: bool) -> None:
     "routes",
     multiple=True,
     metavar="PREFIX",
-    help="Offer a network behind this host, for an operator to approve. Repeatable. It is saved as"
+    help="Offer a LAN (site-to-site), for an operator to approve. Repeatable. It is saved as"
     " agent.routes.",
 )
 @click.option(
@@ -148,8 +150,7 @@ def check_config(file: Path, tenants: bool) -> None:
 @click.option(
     "--masquerade",
     is_flag=True,
-    help="Forward with this host's own address, for networks without a route back. It is saved as"
-    " agent.masquerade.",
+    help="Use source NAT, for networks without a return route. It is saved as agent.masquerade.",
 )
 @click.option(
     "--exit",
@@ -246,9 +247,9 @@ def join_cluster(  # noqa: PLR0913  # one argument for each option
     help="Save the settings in this directory.",
 )
 def enable_forwarding(versions: tuple[str, ...], directory: Path) -> None:
-    """Switch IP forwarding on, also after a reboot.
+    """Enable IP forwarding, also after a reboot.
 
-    An uplink that takes router advertisements keeps taking them.
+    An uplink that accepts IPv6 router advertisements continues to accept them.
     """
     from wgmap_agent.host import forwarding  # noqa: PLC0415
 
@@ -348,7 +349,7 @@ def disable_tenants(config: Path) -> None:
     print_result({"running": False}, "This machine serves no tenants, also after a reboot.")
 
 
-@program.command("supervise")
+@program.command("supervise", hidden=True)
 @tenants_config_option
 def supervise_tenants(config: Path) -> None:
     """Run the supervisor of a shared gateway's tenants in the foreground."""
@@ -356,8 +357,8 @@ def supervise_tenants(config: Path) -> None:
 
     from wgmap.config import load  # noqa: PLC0415
     from wgmap.daemon import log  # noqa: PLC0415
-    from wgmap_agent.tenants import supervisor  # noqa: PLC0415
-    from wgmap_agent.tenants.config import TenantsConfig  # noqa: PLC0415
+    from wgmap_agent.shared_gateway import supervisor  # noqa: PLC0415
+    from wgmap_agent.shared_gateway.config import TenantsConfig  # noqa: PLC0415
 
     log.setup("wgmap-agent", verbose=False)
     asyncio.run(supervisor.run(load(config, TenantsConfig)))
@@ -374,7 +375,7 @@ def show_tenants(check: bool, directory: Path) -> ExitCode:
 def _show_tenants(directory: Path, *, check: bool) -> ExitCode:
     import msgspec  # noqa: PLC0415
 
-    from wgmap_agent.tenants import status  # noqa: PLC0415
+    from wgmap_agent.shared_gateway import status  # noqa: PLC0415
 
     machine = status.read(directory)
     result = msgspec.to_builtins(machine)
@@ -382,51 +383,52 @@ def _show_tenants(directory: Path, *, check: bool) -> ExitCode:
     return ExitCode.FAILED if check and not machine.is_healthy else ExitCode.OK
 
 
-@program.command("run-tenant")
+@program.command("run-tenant", hidden=True)
 @click.argument("slot", type=int, help="The tenant's slot.")
 @click.argument("name", metavar="PROGRAM", type=click.Choice(PROGRAMS), help="agent or resolver.")
 @tenants_dir_option
 def run_tenant(slot: int, name: str, directory: Path) -> None:
     """Run a program of one tenant of a shared gateway, in the tenant's namespaces.
 
-    The supervisor, `wgmap-agent supervise`, has this run for each tenant.
+    The supervisor, `wgmap-agent supervise`, starts this command for each tenant.
     """
-    from wgmap_agent.tenants import sandbox  # noqa: PLC0415
+    from wgmap_agent.shared_gateway import sandbox  # noqa: PLC0415
 
     sandbox.run(directory / str(slot), sandbox.command(name), is_agent=name == "agent")
 
 
 @program.group("exit-node")
 def exit_node() -> None:
-    """Reach the Internet through another peer."""
+    """Reach the Internet through a peer (full tunnel)."""
 
 
 @exit_node.command("use")
 @click.argument("name", help="The name of a peer or a group.")
 def use_exit_node(name: str) -> ExitCode:
-    """Send all packets for the Internet through an exit, also after a reboot.
+    """Route all Internet traffic through an exit node, also after a reboot.
 
-    While it does not work, this host has no Internet. The exit code is 1 if it does not work now.
+    While the exit node does not work, this host has no Internet access. The exit code is 1 if it
+    does not work now.
     """
     return _query_exit_node({"op": "exit-node use", "name": name})
 
 
 @exit_node.command("off")
 def leave_exit_node() -> ExitCode:
-    """Reach the Internet directly again."""
+    """Stop using the exit node, and reach the Internet directly."""
     return _query_exit_node({"op": "exit-node off"})
 
 
 @exit_node.command("show")
 def show_exit_node() -> ExitCode:
-    """Show the exit that this host uses. The exit code is 1 if it does not work."""
+    """Show the exit node that this host uses. The exit code is 1 if it does not work."""
     return _query_exit_node({"op": "exit-node"})
 
 
-@exit_node.command("guard")
+@exit_node.command("guard", hidden=True)
 @config_option
 def guard_exit_node(config: Path) -> None:
-    """Block the paths around the chosen exit, before the agent runs.
+    """Block traffic that would bypass the exit node (kill switch), before the agent runs.
 
     The unit wgmap-agent-guard.service runs this during a boot.
     """
@@ -463,7 +465,7 @@ def generate_keys(state_dir: Path) -> None:
     " cannot be reached do not count.",
 )
 def show_status(show_all: bool, check: bool) -> ExitCode:
-    """Show this host's name, addresses, state, problems, servers and peers.
+    """Show this host's addresses, health and tunnels.
 
     On a shared gateway's machine without an agent of its own, this is `wgmap-agent tenants`.
     """
@@ -481,8 +483,9 @@ def show_status(show_all: bool, check: bool) -> ExitCode:
 def show_readiness() -> ExitCode:
     """Check that this host can serve its networks and its group, for keepalived.
 
-    The exit code is 0 if the agent runs, IP forwarding is on, and links with a carrier lead to all
-    that the host offers. A member of a group also needs one to the map servers.
+    The exit code is 0 if the agent runs, IP forwarding is on, and every network that the host
+    offers is routed over a link with a carrier. A member of a group also needs such a link to the
+    map servers.
     """
     response = _ask_agent({"op": "ready"})
     print_result(response, "\n".join(response["obstacles"]) or "ready")

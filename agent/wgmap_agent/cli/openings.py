@@ -1,10 +1,10 @@
-"""The openings that a host's own firewall needs. ``wgmap-agent doctor`` tests them."""
+"""The ports and interfaces that a host's firewall must open, for ``wgmap-agent doctor``."""
 
 from collections.abc import Iterator, Sequence
 from ipaddress import ip_network
 
 from wgmap.addresses import IPAddress, relay_prefix
-from wgmap.cli.firewall_check import STRANGERS, Opening, neighbours
+from wgmap.cli.firewall_check import EXTERNAL_SOURCES, Opening, neighbours
 from wgmap.lisp.messages import LISP_PORT
 from wgmap.protocol.devices import GATEWAY_PORT
 from wgmap_agent.config import AgentConfig
@@ -16,7 +16,10 @@ from wgmap_agent.host.control_client import Json
 def of_host(
     config: AgentConfig, servers: Sequence[ServerInfo], *, has_policy: bool
 ) -> Iterator[Opening]:
-    """Yield the openings of every host. A policy would itself drop a probe from the overlay."""
+    """Yield the ports and interfaces that every host's firewall must open.
+
+    Under a policy the data interface is left out, because the ACL would drop the probe.
+    """
     outside = _outside(servers)
     control = config.control
     yield Opening("direct contacts of peers", outside, config.data.port)
@@ -40,9 +43,9 @@ def of_host(
 def of_gateway(
     config: AgentConfig, servers: Sequence[ServerInfo], gateway: Json, *, has_policy: bool
 ) -> Iterator[Opening]:
-    """Yield the further openings of a member with this ``gateway`` in its status."""
+    """Yield the additional ports and interfaces that a gateway member's firewall must open."""
     inside = [server.control_address for server in servers]
-    purpose = "the other members' news of devices"
+    purpose = "device updates from the other members"
     yield Opening(purpose, inside, GATEWAY_PORT, interface=config.control.interface)
     if not gateway["is_active"]:  # A standby drops the devices' packets itself.
         return
@@ -54,6 +57,9 @@ def of_gateway(
 
 
 def _outside(servers: Sequence[ServerInfo]) -> list[IPAddress]:
-    """Return senders on the underlay. A host without a default route still reaches its servers."""
+    """Return underlay source addresses for the firewall probes.
+
+    They include the map servers' addresses, which a host without a default route still reaches.
+    """
     literals = (host.literal for server in servers for host in server.endpoints)
-    return [*STRANGERS, *(endpoint.address for endpoint in literals if endpoint)]
+    return [*EXTERNAL_SOURCES, *(endpoint.address for endpoint in literals if endpoint)]

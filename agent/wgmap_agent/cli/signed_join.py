@@ -1,6 +1,7 @@
-"""Decides with which credentials a host joins, and whether they allow the servers' answer.
+"""Chooses the credentials for a signed join, and checks the servers' answer against them.
 
-A host keeps its signer, or its lack of one, until ``join --new`` discards its tunnels and state.
+A host keeps its signer (CA), or stays unsigned, until ``join --new`` discards its tunnels and
+state.
 """
 
 import tomllib
@@ -12,21 +13,25 @@ from wgmap.errors import ConfigError
 from wgmap.protocol.joining import Invitation
 from wgmap.protocol.trust import Certificate, Credentials, verify
 from wgmap_agent import config, paths
+from wgmap_agent.assignment import certified
 from wgmap_agent.core.prefixes import overlaps
-from wgmap_agent.host import certified, store
+from wgmap_agent.host import store
 
 JOIN_ANEW = "wgmap-agent join --new, with an invitation from `wgmap invite NAME --replace`"
 
 
 def is_signed(path: Path) -> bool:
-    """Return whether the host with this configuration file has joined signed, or must do so."""
-    return (config.place(path).state_dir / store.TRUST).exists() or config.says_signed(path)
+    """Return whether the host has joined with a signed invitation, or is configured to need one."""
+    return (config.place(path).state_dir / store.TRUST).exists() or config.is_configured_as_signed(
+        path
+    )
 
 
 def candidates(invitation: Invitation, path: Path, *, new: bool, force: bool) -> list[Credentials]:
-    """Return the credentials that the host may use, the newest first; none for an unsigned join.
+    """Return the credentials (certificates) with which the host may join, the newest first.
 
-    Raises ConfigError if the host must not use the invitation, which is then still unused.
+    The list is empty for an unsigned join. Raises ConfigError if the host must not use the
+    invitation, which is then still unused.
     """
     offered = invitation.credentials
     if offered is None:
@@ -56,7 +61,10 @@ def candidates(invitation: Invitation, path: Path, *, new: bool, force: bool) ->
 
 
 def accept(answer: str, usable: list[Credentials], path: Path) -> tuple[str, Credentials | None]:
-    """Return the identity to save, and the first credentials that allow it. Raises ConfigError."""
+    """Check the identity in a join answer against the host's certificates. Raises ConfigError.
+
+    Returns the identity to save, and the first credentials whose certificate covers it.
+    """
     claims = certified.Claims.of(parse(answer.encode(), config.Identity, "the map server's answer"))
     if not usable:
         return answer, None
@@ -70,7 +78,10 @@ def accept(answer: str, usable: list[Credentials], path: Path) -> tuple[str, Cre
 
 
 def _check_control_prefix(prefix: IPNetwork, path: Path) -> None:
-    """Refuse a prefix of the servers' choice: they would get the host's packets to that network."""
+    """Raise ConfigError unless the servers' control prefix is the configured one.
+
+    The prefix is routed to the servers, so a free choice would let them capture the host's traffic.
+    """
     if prefix != config.control_prefix(path):
         raise ConfigError(
             f"the map servers want {prefix} in their tunnels, which no certificate covers."
@@ -85,5 +96,5 @@ def _certificate(credentials: Credentials) -> Certificate:
 def _refused(reason: str) -> ConfigError:
     return ConfigError(
         f"this host refuses the map servers' settings: {reason}. If the tenant was changed, repeat"
-        " `wgmap trust init` and invite the host again; if not, a map server may be stolen"
+        " `wgmap trust init` and invite the host again; if not, a map server may be compromised"
     )

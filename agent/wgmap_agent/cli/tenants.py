@@ -18,10 +18,10 @@ from wgmap.errors import ConfigError, UnavailableError
 from wgmap.files import replace_file
 from wgmap.protocol.shared_gateways import SeatReport
 from wgmap.wg.keys import PrivateKey
-from wgmap_agent.tenants import status, supervisor
-from wgmap_agent.tenants.api import Api, read_text
-from wgmap_agent.tenants.config import TenantsConfig
-from wgmap_agent.tenants.surroundings import system_resolvers
+from wgmap_agent.shared_gateway import status, supervisor
+from wgmap_agent.shared_gateway.api import Api, read_text
+from wgmap_agent.shared_gateway.config import TenantsConfig
+from wgmap_agent.shared_gateway.surroundings import system_resolvers
 
 START_TIMEOUT_S = 60.0
 POLL_INTERVAL_S = 0.2
@@ -29,9 +29,10 @@ _PACKAGES = {"dnsmasq": "dnsmasq-base", "ip": "iproute2", "unshare": "util-linux
 
 
 def enable(path: Path, options: dict[str, Any], key_text: str) -> TenantsConfig:
-    """Write and return the configuration, and start its unit if it has one. Raises WgmapError.
+    """Set this machine up for a shared gateway, and return its settings. Raises WgmapError.
 
-    ``options`` are keys of that file. The token and the certificates are copied next to it.
+    This saves the supervisor's configuration file, with ``options`` as settings, and starts its
+    systemd unit, if any. The API token and the CA certificates are copied next to the file.
     """
     try:
         key = PrivateKey.parse(key_text)
@@ -65,7 +66,7 @@ def enable(path: Path, options: dict[str, Any], key_text: str) -> TenantsConfig:
 
 
 def disable(path: Path) -> None:
-    """Stop the supervisor for good, and remove its tenants. Raises WgmapError."""
+    """Stop and disable the supervisor, and remove the tenants' namespaces. Raises WgmapError."""
     config = load(path, TenantsConfig)
     _mark_disabled(path, is_disabled=True)
     if config.launcher == "systemd":
@@ -99,7 +100,7 @@ def _check_machine(path: Path, config: TenantsConfig) -> None:
 
 
 def _save(path: Path, text: str) -> str:
-    """Write a file for root alone, and return its path. Raises ConfigError."""
+    """Write a file that only root can read, and return its path. Raises ConfigError."""
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         if path.exists() and path.read_bytes().strip() == text.encode():
@@ -112,7 +113,7 @@ def _save(path: Path, text: str) -> str:
 
 
 def _is_active(config: TenantsConfig) -> bool:
-    """Return whether a supervisor runs already, and has the floating address."""
+    """Return whether the shared gateway already runs here, and has the floating (VRRP) address."""
     try:
         return status.read(config.directory).has_address
     except UnavailableError:
@@ -123,7 +124,7 @@ def _wait_for_supervisor(directory: Path) -> None:
     deadline = now() + START_TIMEOUT_S
     problems = [f"run systemctl status {status.UNIT}"]
     while now() < deadline:
-        with suppress(UnavailableError):  # It is starting.
+        with suppress(UnavailableError):  # The supervisor is starting.
             problems = status.read(directory).problems
             if not problems:
                 return

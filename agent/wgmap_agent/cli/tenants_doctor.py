@@ -11,9 +11,9 @@ from wgmap.net.errors import named_errors
 from wgmap.net.netlink import NETLINK_NETFILTER, Netlink
 from wgmap.net.nftables import closed_chains
 from wgmap_agent.host import reach
-from wgmap_agent.tenants import status, unanswered
-from wgmap_agent.tenants.addresses import LINK_PREFIX
-from wgmap_agent.tenants.config import TenantsConfig
+from wgmap_agent.shared_gateway import status, unanswered
+from wgmap_agent.shared_gateway.addresses import LINK_PREFIX
+from wgmap_agent.shared_gateway.config import TenantsConfig
 
 
 def check(path: Path) -> list[Finding]:
@@ -23,12 +23,15 @@ def check(path: Path) -> list[Finding]:
 
 
 def check_reachability(config: TenantsConfig) -> list[Finding]:
-    """Report the two obstacles to customers' packets that a new machine may have."""
+    """Check the forward chain and the client networks, which can block customers' packets."""
     return [_check_firewall(), _check_clients(config)]
 
 
 def _check_firewall() -> Finding:
-    """Look for a closed forward chain. Its rules may admit the tenants by address, so only warn."""
+    """Warn if a forward chain drops by default and has no rule for the tenants' interfaces.
+
+    This is not a failure, because other rules may admit the tenants by address.
+    """
     with named_errors("netlink"), closing(Netlink(NETLINK_NETFILTER)) as connection:
         chain = closed_chains.find(connection, LINK_PREFIX)
     if chain is None:
@@ -36,13 +39,16 @@ def _check_firewall() -> Finding:
     detail = f"the chain {chain} denies by default, and has no rule for {LINK_PREFIX}*"
     advice = (
         f"`ufw route allow in on {LINK_PREFIX}+ && ufw route allow out on {LINK_PREFIX}+`,"
-        " and admit VRRP; see the guide docs/firewalls.md"
+        " and admit VRRP; see the guide docs/deploy/firewalls.md"
     )
     return warned("firewall", detail, advice)
 
 
 def _check_exit() -> Finding:
-    """Look for the machine's default route. A tenant's agent sees only that of its namespace."""
+    """Check that the machine has the IPv4 default route that the tenants' exits need.
+
+    A tenant's agent cannot check this, because it sees only the routes of its own namespace.
+    """
     if any(route.prefix.version == 4 for route in reach.routes_to_internet()):
         return passed("exit", "tenants with --gateway-exit reach the Internet by IPv4, never IPv6")
     detail = "this machine has no IPv4 route to the Internet, so its tenants' exits forward nothing"

@@ -27,4 +27,4 @@ class Context:
     timers: Timers = field(default_factory=Timers)
     events: deque[CoreEvent] = field(default_factory=deque)  # until ``Agent`` dispatches them
     replies: Replies = field(default_factory=Replies)  # until the host part takes them
-    effects: Effects = field(default_factory=Effects)  # likewise
+    effects: Effects = field(default_factory=Effects)  # until the host part takes them

@@ -18,31 +18,31 @@ class CoreEvent:
 
 @dataclass(frozen=True, slots=True)
 class Reconnected(CoreEvent):
-    """A map server answers after all were unresponsive."""
+    """Event: a map server answers again after all were unresponsive."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterRestarted(CoreEvent):
-    """The servers that answer after an outage are new, so they may have been restored."""
+    """Event: the servers restarted during an outage, and may have been restored from a backup."""
 
 
 @dataclass(frozen=True, slots=True)
 class MoveRegistered(CoreEvent):
-    """The map servers know our new endpoints, so peers can now open their NATs for them."""
+    """Event: our new endpoints are registered, so peers can now open their NATs for them."""
 
 
 @dataclass(frozen=True, slots=True)
 class CloneSuspected(CoreEvent):
-    """Our identity was registered at these endpoints, which are not ours. A clone may be there."""
+    """Event: our identity was registered at foreign endpoints, where a cloned host may be."""
 
     endpoints: tuple[Endpoint, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class CloneFound(CoreEvent):
-    """Another host has proved that it has our data key."""
+    """Event: a clone of this host has proved that it has our data key."""
 
 
 @dataclass(frozen=True, slots=True)
 class HoldingChanged(CoreEvent):
-    """The prefixes of our group have become our own, or have ceased to be."""
+    """Event: this host has become its group's holder (active member), or has ceased to be."""

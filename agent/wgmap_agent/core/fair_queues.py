@@ -1,4 +1,4 @@
-"""Unread messages, in queues that take turns (fair queuing, RFC 970).
+"""Fair queuing (RFC 970) of received messages that the agent has not processed yet.
 
 A peer decides how many early messages it sends, and how many notifications about it arrive. In a
 single queue, all other messages would wait behind them. Servers and agents also repeat whatever is
@@ -56,7 +56,7 @@ class _Queue(Generic[M]):
 
 
 class FairQueues(Generic[M]):
-    """Queues that take turns, with one message each. ``len()`` counts the queues."""
+    """Queues that are served round robin, one message at a time. ``len()`` counts the queues."""
 
     _max_queue_bytes = MAX_TOTAL_BYTES
     _read_ahead = READ_AHEAD
@@ -67,7 +67,7 @@ class FairQueues(Generic[M]):
 
     def __init__(self, counters: Counter[str]) -> None:
         self._counters = counters
-        # These are in the order of their turns, and none is empty.
+        # These are in round-robin order, and none is empty.
         self._queues: OrderedDict[Hashable, _Queue[M]] = OrderedDict()
         self._size = 0  # bytes
         self._full_reads = 0  # since the socket was last empty
@@ -81,7 +81,7 @@ class FairQueues(Generic[M]):
         raise NotImplementedError
 
     def read_ahead(self, receive: Callable[[], M | None]) -> list[M]:
-        """Return the messages that must be added before the next one is taken.
+        """Read a batch of messages from the socket, to be queued before the next one is dequeued.
 
         ``receive`` reads one datagram, and returns the message that it completes, if any. It raises
         BlockingIOError if there is no datagram.
@@ -151,7 +151,7 @@ class FairQueues(Generic[M]):
 
 
 class ServerQueues(FairQueues[Message]):
-    """The messages of the map servers, in one queue for each server and subject."""
+    """The fair queues of map servers' messages: one for each server and peer or message type."""
 
     _max_queue_bytes = MAX_SUBJECT_BYTES
     _read_ahead = SERVER_READ_AHEAD
@@ -164,9 +164,10 @@ class ServerQueues(FairQueues[Message]):
         return message.source, read_subject(message.data) or message.data[:1]
 
     def drop_overtaken(self, source: IPv6Address) -> None:
-        """Drop a server's messages that arrived before the one that was taken last.
+        """Drop a server's queued messages that arrived before the last dequeued one.
 
-        Call this if that one showed a restart. The others would pass for new subscriptions.
+        Call this when the dequeued message shows that the server has restarted. The older ones
+        would suggest subscriptions that the server no longer has.
         """
         for key, queue in tuple(self._queues.items()):
             for message, arrival in tuple(queue.messages.items()):
@@ -175,17 +176,20 @@ class ServerQueues(FairQueues[Message]):
 
 
 class DataPortQueues(FairQueues[Received]):
-    """The messages of the data port, in two queues for each source.
+    """The fair queues of messages received on the data port: two for each source.
 
-    One is for syncs. They bring the tunnel up, which ends the early packets in the other. A queue
-    may take all of the room, because its source may be the NAT or the relay of many peers.
+    Tunnel reset (sync) messages have their own, so that they do not wait behind early packets. A
+    queue may take the whole capacity, because its source may be the NAT or the relay of many peers.
     """
 
     _max_wait_s = MAX_WAIT_S
     _overhead_bytes = MESSAGE_OVERHEAD_BYTES
 
     def __init__(self, counters: Counter[str], secret: bytes) -> None:
-        """``secret`` has up to 32 bytes, and keeps senders from choosing whose queue they share."""
+        """Create empty queues for the data port's messages.
+
+        ``secret`` has up to 32 bytes, and keeps senders from choosing whose queue they share.
+        """
         super().__init__(counters)
         self._secret = secret
 

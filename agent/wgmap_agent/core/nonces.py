@@ -26,12 +26,12 @@ _PURPOSES = (Purpose.REFRESH, Purpose.REFRESH, Purpose.REVALIDATE, Purpose.CONTA
 
 
 def purpose_of(nonce: int) -> Purpose:
-    """Return the purpose that a nonce states."""
+    """Return the purpose of a Map-Request, from the top two bits of its nonce."""
     return _PURPOSES[nonce >> SEQUENCE_BITS]
 
 
 def sequence_of(nonce: int) -> int:
-    """Return a nonce without its purpose."""
+    """Return the sequence number of a nonce: all bits but those of its purpose."""
     return nonce & _SEQUENCE_MASK
 
 
@@ -39,7 +39,7 @@ class Nonces:
     """Issues nonces with increasing sequence numbers."""
 
     def __init__(self, epoch: float, rng: random.Random) -> None:
-        """``epoch`` is the wall time, in seconds since 1970, at which ``now`` was 0."""
+        """Set up the nonce generator. ``epoch`` is the Unix time at which ``now`` was 0."""
         self._epoch = epoch
         self._rng = rng
         self._last_sequence = 0
@@ -51,6 +51,6 @@ class Nonces:
         return purpose << SEQUENCE_BITS | self._last_sequence
 
     def sequence_at(self, now: float) -> int:
-        """Return the lowest sequence number that is issued at this time."""
+        """Return the lowest sequence number that a nonce issued at the given time can have."""
         milliseconds = int(1000 * (self._epoch + now))
         return milliseconds << _RANDOM_BITS

@@ -81,8 +81,9 @@ _NOT_UNICAST = {
 }
 
 
-# A packet's payer: this host's prefix that has the source, the source, and whether the packet
-# opens a connection. Peers can cause answers at will, which must not cost a host its own turns.
+# The key of a packet's fair queue: this host's prefix that has the source, the source, and whether
+# the packet opens a connection. Peers can cause replies at will, which must not use up a host's own
+# share.
 Sender: TypeAlias = tuple[IPNetwork | None, IPAddress, bool]
 
 
@@ -118,14 +119,14 @@ def read_addresses(head: bytes) -> Header:
 
 
 def sender_of(packet: bytes, own: Iterable[IPNetwork]) -> Sender:
-    """Return the sender of a valid packet. ``own`` are this host's prefixes."""
+    """Return the fair-queuing key of a valid packet's sender. ``own`` are this host's prefixes."""
     source = read_addresses(packet).source
     network = next((prefix for prefix in own if source in prefix), None)
     return network, source, _is_opening(packet)
 
 
 def _is_opening(packet: bytes) -> bool:
-    """Return whether a packet looks like the first one of a client."""
+    """Return whether a packet looks like a client's first packet of a connection."""
     if _version(packet) == 4:
         protocol = packet[9]
         payload = packet[_ipv4_header_length(packet) :]

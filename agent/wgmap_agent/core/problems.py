@@ -21,7 +21,7 @@ class Problem:
 
 @dataclass(frozen=True, slots=True)
 class Note:
-    """A remark in ``wgmap-agent status``. It may be intended, or a stranger's doing."""
+    """A remark in ``wgmap-agent status``. It may be intended, or caused by an unknown peer."""
 
     what: str
     fix: str
@@ -51,7 +51,7 @@ class Problems:
         self._entries[key] = _Entry(started_at, now + lasts_s, what, fix)
 
     def replace(self, now: float, check: object, findings: Iterable[Note]) -> None:
-        """Report the findings of a check, and remove its earlier findings that are gone."""
+        """Report the problems that a health check has found, and clear its resolved ones."""
         former = self._findings.get(check, [])
         current = list(findings)
         self._findings[check] = current

@@ -82,7 +82,7 @@ class Reconciler:
             self._dumped[interface] = dict.fromkeys(dump.peers)
 
     def on_kernel_state(self, now: float, state: State, kinds: frozenset[Kind]) -> None:
-        """Process a reading of the kernel. ``state`` has all entries of these ``kinds``."""
+        """Process a dump of the kernel's network state, complete for the given ``kinds``."""
         missing = [entry for entry in self._actual if entry[0] in kinds and entry not in state]
         for entry in (*missing, *state):
             self._observe(now, entry, state.get(entry))
@@ -91,7 +91,10 @@ class Reconciler:
     def on_interface_dump(
         self, now: float, asked: float, interface: Interface, state: InterfaceState
     ) -> None:
-        """Process a dump, unless it was requested (``asked``) before the last change."""
+        """Compare a dump of a WireGuard interface with the expected state, and schedule repairs.
+
+        A dump that was requested (``asked``) before our last change is ignored.
+        """
         if asked < self._changed_at:
             return
         former_peers = self._dumped[interface]
@@ -142,7 +145,10 @@ class Reconciler:
         return sorted(changes, key=_apply_order)
 
     def change(self, entry: Entry, new: object) -> list[StateChange]:
-        """Return the change that gives one entry a value; none if it has it, or is backing off."""
+        """Return the change that sets one item of kernel state, such as a route, to a value.
+
+        There is none if the item has that value already, or waits for a retry (backoff).
+        """
         if entry[0] is Kind.PEER:
             self._follow_peer(entry, is_desired=new is not None)
         old = self._actual.get(entry)
@@ -152,13 +158,16 @@ class Reconciler:
         return [StateChange(*entry, old, new)]
 
     def has(self, entry: Entry, value: object) -> bool:
-        """Return whether the host has this value, once the changes so far are applied."""
+        """Return whether a kernel entry has this value, once the changes so far are applied."""
         return self._actual.get(entry) == value
 
     # Repairs
 
     def _follow_peer(self, entry: Entry, *, is_desired: bool) -> None:
-        """End a peer's backoff when it ceases to be desired: a revocation must not wait."""
+        """Track whether a WireGuard peer is wanted; cancel its retry delay when it no longer is.
+
+        The removal of a revoked peer must not wait for the backoff of an earlier failure.
+        """
         if is_desired:
             self._desired_peers.add(entry)
         elif entry in self._desired_peers:
@@ -176,7 +185,7 @@ class Reconciler:
             self._repair(now, entry, value)
 
     def _repair(self, now: float, entry: Entry, value: object, error: str = "") -> None:
-        """Record an unexpected value, schedule its repair, and report it if it keeps returning."""
+        """Schedule the repair of kernel state with an unexpected value; report it if it recurs."""
         self._record(entry, value)
         has_failed = bool(error)
         count, repaired_at = self._repairs.get((entry, has_failed), (0, now))
@@ -202,7 +211,7 @@ class Reconciler:
 
 
 def _apply_order(change: StateChange) -> int:
-    """Sort removals first, in the reverse order of ``Kind``, and then the rest in its order."""
+    """Return a change's sort key: removals first, in reverse ``Kind`` order, then the others."""
     rank = _RANKS[change.kind]
     return -rank if change.new is None else rank
 
@@ -216,7 +225,7 @@ def _describe(entry: Entry) -> str:
 def _entries(
     interface: Interface, dump: InterfaceState, peers: Iterable[PeerState]
 ) -> Iterator[tuple[Entry, object]]:
-    """Yield the entries of an interface and of these peers. One without a key is absent."""
+    """Yield the state entries of a WireGuard interface (absent without a key) and its peers."""
     key = dump.public_key
     settings = InterfaceEntry(key, dump.listen_port, dump.fwmark) if key else None
     yield (Kind.WIREGUARD, interface), settings

@@ -17,11 +17,11 @@ class Settings:
     early_packets: bool = True  # (config)
     max_early_packets: int = 1_000  # in one contact; also the length of one destination's queue
     max_queued_packets: int = 10_000  # for all destinations together: 15 MB
-    repeats: int = 3  # Then early packets count as blocked, and the rest waits for the tunnel.
+    repeats: int = 3  # Then early packets count as blocked, and the others wait for the tunnel.
     repeat_s: float = 0.3  # until the first repeat, while the round trip to the peer is unknown
     max_unknown_packets: int = 256  # that arrived before their notification; held until the repeat
 
-    # The work that one peer may cause, in units of one early message (about 50 us).
+    # The CPU share of one peer, in units of one early message (about 50 us).
     share_per_s: float = 1_000.0
     share_burst_s: float = 8.0  # This admits 400 contacts, one for each host of a subnet.
     contact_cost: int = 10  # The keys of a contact are derived, and kept for 10 s.
@@ -29,9 +29,9 @@ class Settings:
     prefix_cost: int = 5  # in addition, for each of the peer's prefixes: two set changes
 
     # Lookups.
-    hedge_rtts: float = 2.0  # After so many round trips, a second server is asked too.
+    hedge_rtts: float = 2.0  # After this many round trips, a second server is queried too.
     hedge_min_s: float = 0.004  # above the 99th percentile of a server's own latency
-    lookup_retry_s: float = 0.1  # from then until the first repeat; then with backoff
+    lookup_retry_s: float = 0.1  # from the hedge to the first retransmission; then backoff
     lookup_timeout_s: float = 10.0  # (config) Then the senders get an ICMP error.
     staleness_s: float = 1.0  # A server with authority may lag so far. It limits no round trip.
     negative_ttl_s: float = 3.0  # short, because an unknown destination may register soon

@@ -50,7 +50,7 @@ log = Log("agent.operator")
 
 
 class ControlSocket:
-    """Serves requests, even while the agent is still waiting to start."""
+    """Serves the ``wgmap-agent`` commands on a unix socket, even before the agent has started."""
 
     def __init__(self, service: Service) -> None:
         self._service = service
@@ -184,7 +184,10 @@ class ControlSocket:
         }
 
     async def _trace_peer(self, eid: IPAddress) -> tuple[tuple[Trace, ...], list[Step]]:
-        """Return the servers' traces, and the steps to the peer of an overlay address."""
+        """Trace the lookup of an overlay address, for ``wgmap-agent trace``.
+
+        Returns each map server's result, and the checks of mapping, certificate and tunnel.
+        """
         traces = await self._query_servers(eid, Purpose.CONTACT)
         agent = self._service.running().agent
         peer = agent.peer_status(now(), eid)
@@ -196,7 +199,7 @@ class ControlSocket:
         return traces, steps
 
     async def _query_servers(self, eid: IPAddress, purpose: Purpose) -> tuple[Trace, ...]:
-        """Look an address up at all map servers, and wait for their replies and reports."""
+        """Send a traced lookup of an address to all map servers, and wait for their results."""
         loop = self._service.running()
         deadline = now() + ANSWER_TIMEOUT_S
         is_answered = False
@@ -213,7 +216,10 @@ class ControlSocket:
 
 
 def _best_mapping(eid: IPAddress, traces: Iterable[Trace]) -> Json:
-    """Describe the best answer: authoritative, then most specific. Raises UnavailableError."""
+    """Return as JSON the best mapping of an address in the map servers' replies.
+
+    Authoritative ones win, then the longest prefix. Raises UnavailableError if there is none.
+    """
     answers = [
         # Only the first record of an answer has the key and the endpoints.
         (bool(trace.authoritative), replace(record, locators=trace.records[0].locators))
@@ -263,7 +269,7 @@ def _rejection(trace: Trace) -> str | None:
 
 
 def _certificate_steps(trust: Trust, traces: Iterable[Trace]) -> list[Step]:
-    """Return a step for each different verdict on the servers' answers."""
+    """Return a trace step for each distinct result of checking the answers' certificates."""
     steps: dict[object, Step] = {}
     for trace in traces:
         if rejected := _rejection(trace):
@@ -275,7 +281,7 @@ def _certificate_steps(trust: Trust, traces: Iterable[Trace]) -> list[Step]:
 
 
 def _mutual_step(trust: Trust, trace: Trace) -> Step:
-    """Describe an accepted certificate, whose floor tells whether the peer accepts ours."""
+    """Return the trace step on whether the peer accepts our certificate, given its floor."""
     peer = verify(trust.credentials.signer, certificate_in(trace.records[0].proof)).certificate
     if trust.own.certificate.serial < peer.floor:
         cause = "whose certificate has been ended by renewals: run `wgmap trust renew`"

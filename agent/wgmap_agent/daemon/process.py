@@ -56,7 +56,7 @@ async def run(path: Path) -> None:
 
 
 async def _start_metrics(service: Service, stack: AsyncExitStack) -> None:
-    """Serve metrics as soon as their port is free. A user who has it must not stop the agent."""
+    """Serve metrics as soon as their port is free, so that a busy port cannot stop the agent."""
     listen = service.config.metrics.listen
     if listen is None:
         return

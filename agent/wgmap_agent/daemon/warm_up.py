@@ -1,4 +1,4 @@
-"""Work that libraries put off until their first use, where a first packet would wait for it.
+"""Triggers the libraries' lazy initialisation at the start, so that no first packet waits for it.
 
 OpenSSL looks up each algorithm, and dnspython imports a module for each type of record. Together
 they took 1.5 ms of an agent's first contact by name.
@@ -13,7 +13,7 @@ from wgmap_agent.core.data.early_crypto import PROBE_NUMBER, MessageType, Secret
 
 
 def warm_up() -> None:
-    """Use the libraries of a first contact once, on data that is thrown away."""
+    """Run the cryptography and DNS code of a first contact once, on dummy data."""
     _seal_early_packet()
     _decode_dns_answer()
 

@@ -34,7 +34,9 @@ from wgmap_agent.core.control.retries import Attempts, RetrySchedule
 from wgmap_agent.core.schedule import NEVER, BoundedDict, Timers
 
 POLL_INTERVAL_S = 0.5  # from one answer about changes to the next query
-MAX_PENDING = 2_048  # queries of each type, so that a flood of one type leaves room for the other
+MAX_PENDING = (
+    2_048  # queries of each type, so that a flood of one type leaves capacity for the other
+)
 # Refreshes go out at 1,000 a second, which is a third of what a server allows a peer.
 REFRESH_BATCH = 20
 REFRESH_INTERVAL_S = 0.02
@@ -49,23 +51,29 @@ OnAnswer: TypeAlias = Callable[[float, Any, Any], None]
 
 
 class ChangeSet(NamedTuple):
-    """The news of one poll."""
+    """The result of a poll of the map servers: prefixes whose devices or grants changed."""
 
     has_policy: bool
     prefixes: tuple[IPNetwork, ...] | None  # whose answers may have changed; None: all of them
 
 
 class Listener(Protocol):
-    """The recipient of the messages that answer no query of a caller."""
+    """Receives the map servers' messages to a gateway that answer no device or ACL lookup.
+
+    These are the changes from polls, and hints that a device is connected at another group member.
+    """
 
     def on_changes(self, now: float, changes: ChangeSet) -> None:
-        """Take the result of a poll, which may be empty. The first one precedes all answers."""
+        """Handle the changes, if any, from a poll of the servers. One call precedes all answers."""
 
     def on_hinted(self, now: float, hinted: Hinted) -> None:
-        """Take another member's hint."""
+        """Handle the news (hint) that a device is connected to the gateway's other host."""
 
     def on_outdated_hint(self, now: float, hinted: Hinted) -> None:
-        """Take a hint whose device may have changed since, and must be asked for."""
+        """Handle news of a device's connection at another gateway host, with stale device data.
+
+        The device may have changed since, so its data must come from a lookup.
+        """
 
 
 @dataclass(slots=True)
@@ -88,7 +96,7 @@ class _Ahead(NamedTuple):
 
 
 class ServerClient:
-    """Sends queries and polls on the agent's ``RetrySchedule``."""
+    """Sends a gateway's device and ACL lookups to the map servers, and polls them for changes."""
 
     def __init__(
         self,
@@ -98,7 +106,10 @@ class ServerClient:
         counters: Counter[str],
         rng: random.Random,
     ) -> None:
-        """``schedule`` returns that of the current agent. The caller runs timers."""
+        """Set up the client without sending anything. The caller runs ``timers``.
+
+        ``schedule`` returns the current retry schedule, which a reload of the agent replaces.
+        """
         self._timers = timers
         self._schedule = schedule
         self._listener = listener
@@ -121,12 +132,12 @@ class ServerClient:
 
     @property
     def is_refreshing(self) -> bool:
-        """Whether a change that the feed has named still waits for its answer."""
+        """Whether a changed device or ACL address pair still waits for a server's new answer."""
         return bool(self._unconfirmed)
 
     @property
     def confirmed_at(self) -> float:
-        """The time at which all answers were last known to be current, or -NEVER."""
+        """The time at which the gateway's cached answers were last known current, or -NEVER."""
         oldest = next(iter(self._unconfirmed.values()), None)
         return self._polled_at if oldest is None else oldest.confirmed_at
 
@@ -135,9 +146,9 @@ class ServerClient:
         self._send_poll(now)
 
     def ask(self, now: float, query: Query, on_answer: OnAnswer) -> bool:
-        """Send a query for which a packet waits; return False if too many are pending.
+        """Send a device or ACL lookup for which a packet waits; return False if too many are open.
 
-        ``on_answer`` is called once, however often a pending query is asked again.
+        ``on_answer`` is called once, however often a pending lookup is asked again.
         """
         pending = self._pending[type(query)]
         if query in pending:
@@ -152,9 +163,9 @@ class ServerClient:
     def refresh(
         self, now: float, query: Query, on_answer: OnAnswer, *, is_urgent: bool = False
     ) -> None:
-        """Queue a query that is paced, and repeated until it is answered, is cancelled or fails.
+        """Queue a background device or ACL lookup, which is rate-limited and retransmitted.
 
-        An urgent one goes to the front. The caller limits the queue: it has each query only once.
+        An urgent one goes to the front. The queue has each lookup only once, but no size limit.
         """
         last_poll = self.answered_polls + MAX_UNCONFIRMED_POLLS
         self._unconfirmed.setdefault(query, _Unconfirmed(on_answer, last_poll, self._polled_at))
@@ -165,13 +176,16 @@ class ServerClient:
             self._timers.call_at(now, self._send_refreshes)
 
     def cancel(self, query: Query) -> None:
-        """Forget a query, if it is queued or pending."""
+        """Cancel a device or ACL lookup, if it is queued or pending."""
         self._unconfirmed.pop(query, None)
         self._refreshes.pop(query, None)
         self._finish(query)
 
     def send_hint(self, hint: Hint) -> None:
-        """Send a hint once, to a server that had a lease just now. Nothing acknowledges it."""
+        """Tell the gateway group's other hosts, through a map server, that a device is connected.
+
+        The message goes once to a server that just had a lease, and is not acknowledged.
+        """
         server = self._feed_server or self._schedule().servers.all[0].info.control_address
         self._datagrams.append((server, encode(hint)))
 
@@ -209,7 +223,7 @@ class ServerClient:
                 self._listener.on_outdated_hint(now, message)
 
     def _attempt(self, now: float, query: Query | ChangeQuery, attempts: Attempts) -> float:
-        """Send a query to its next servers, and return the time of the following attempt."""
+        """Send a request to the next map servers; return the time of its retransmission."""
         schedule = self._schedule()
         datagram = encode(query)
         for address in schedule.attempt(now, attempts):
@@ -236,8 +250,8 @@ class ServerClient:
             pending.on_answer(now, query, None)
 
     def _send_refreshes(self, now: float) -> None:
-        room = min(REFRESH_BATCH, MAX_PENDING_REFRESHES - self._pending_refreshes)
-        for _ in range(min(room, len(self._refreshes))):
+        capacity = min(REFRESH_BATCH, MAX_PENDING_REFRESHES - self._pending_refreshes)
+        for _ in range(min(capacity, len(self._refreshes))):
             query, on_answer = self._refreshes.popitem(last=False)
             self._finish(query)  # A pending one would not be repeated for ever.
             self._pending[type(query)][query] = _Pending(
@@ -278,7 +292,7 @@ class ServerClient:
     # The feed of changes
 
     def _is_current(self, query: Query, index: int) -> bool:
-        """Return whether an answer from the state at an index is as new as all that is known."""
+        """Return whether an answer's log index is not behind the last poll or last answer."""
         if query in self._ahead and index < self._ahead[query].log_index:
             return False
         return self._last_changes is not None and index >= self._last_changes.position
@@ -313,13 +327,16 @@ class ServerClient:
         self._fail_overdue_refreshes(now)
 
     def _forget_ahead(self, before: float) -> None:
-        """Forget the answers from before a time. The feed has passed them, or their log is gone."""
+        """Forget the log indexes of answers that were newer than the last poll when they came.
+
+        Only those received ``before`` a time go: the polls have caught up by now, or were reset.
+        """
         for query in [query for query, each in self._ahead.items() if each.received_at < before]:
             del self._ahead[query]
 
 
 def _parse_prefixes(prefixes: tuple[bytes, ...] | None) -> tuple[IPNetwork, ...] | None:
-    """Decode changed prefixes. If one is invalid, anything may have changed."""
+    """Decode a poll's changed prefixes. Return None, meaning "all", if any is invalid."""
     try:
         return None if prefixes is None else tuple(map(prefix_from_bytes, prefixes))
     except ValueError:

@@ -12,28 +12,31 @@ from wgmap_agent.gateway.pairs import Pair, Pairs
 
 
 class DeviceFilter(Protocol):
-    """Enforces the policy for devices. It asks about pairs through the gateway's ``ServerClient``.
+    """Enforces the ACL for devices. It looks up address pairs through ``ServerClient``.
 
     Its timers are those of the client. After an event of its own, such as a packet, it calls the
     gateway's ``flush``, which sends the queries.
     """
 
     def on_changes(self, now: float, changes: ChangeSet, /) -> None:
-        """Take the result of a poll. They come twice a second while a server answers."""
+        """Update the ACL with the changes from a poll of the map servers, twice a second."""
 
     def on_adopted(self, key: PublicKey, prefixes: tuple[IPNetwork, ...], /) -> None:
-        """Take a device of a former run, which stays connected while no server answers."""
+        """Register a device of the previous run, which stays connected while no server answers."""
 
     def on_device(self, key: PublicKey, device: Device | None, /) -> None:
-        """Take a new or changed device before WireGuard gets it, or None when it has gone."""
+        """Register a new or changed device before WireGuard gets it; None means it is gone."""
 
     def is_ready(self) -> bool:
-        """Return whether the kernel enforces the last changes. If not, no device gets in."""
+        """Return whether the kernel enforces the latest ACL. If not, no device is admitted."""
         ...
 
 
 class BaseFilter(ABC):
-    """Passes the events of a ``DeviceFilter`` to ``Pairs``. A subclass does the I/O."""
+    """The part of the devices' ACL filter that keeps its cache of address pairs up to date.
+
+    A subclass does the I/O.
+    """
 
     def __init__(self, pairs: Pairs) -> None:
         self._pairs = pairs
@@ -41,12 +44,12 @@ class BaseFilter(ABC):
         self._is_current = False  # The tables are as ``_has_policy`` demands.
 
     def adopt(self, grants: Mapping[Pair, str] | None, *, has_policy: bool) -> None:
-        """Take over the pairs in the tables of a former run; None means that it left no tables."""
+        """Adopt the allowed address pairs from the previous run's ACL tables (None: no tables)."""
         self._has_policy = has_policy or grants is not None
         self._pairs.adopt(grants or {})
 
     def on_changes(self, now: float, changes: ChangeSet) -> None:
-        """See ``DeviceFilter.on_changes``."""
+        """Update the ACL with the changes from a poll of the map servers."""
         if changes.has_policy != self._has_policy:
             self._has_policy = changes.has_policy
             self._is_current = False
@@ -55,11 +58,11 @@ class BaseFilter(ABC):
         self.apply()
 
     def on_adopted(self, key: PublicKey, prefixes: tuple[IPNetwork, ...]) -> None:
-        """See ``DeviceFilter.on_adopted``."""
+        """Register a device of the previous run, which keeps its cached ACL entries."""
         self._pairs.adopt_device(key, prefixes)
 
     def on_device(self, key: PublicKey, device: Device | None) -> None:
-        """See ``DeviceFilter.on_device``."""
+        """Add or change a device in the ACL, or remove it if ``device`` is None."""
         if device is None:
             self._pairs.remove_device(key)
         else:
@@ -69,4 +72,4 @@ class BaseFilter(ABC):
 
     @abstractmethod
     def apply(self) -> None:
-        """Bring the tables up to date, and then send the waiting packets again."""
+        """Bring the ACL tables up to date, and then reinject the queued packets."""

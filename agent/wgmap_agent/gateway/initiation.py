@@ -30,7 +30,7 @@ _MAC1 = slice(116, 132)
 
 
 class Initiation(NamedTuple):
-    """An authentic initiation."""
+    """An authenticated WireGuard handshake initiation: its sender's key and its timestamp."""
 
     key: PublicKey  # of its sender
     timestamp: bytes  # TAI64N, which sorts by time
@@ -38,7 +38,7 @@ class Initiation(NamedTuple):
 
 
 class InitiationReader:
-    """Reads the initiations that are addressed to one key."""
+    """Decrypts the WireGuard handshake initiations that are addressed to one key."""
 
     def __init__(self, secret: PrivateKey) -> None:
         self._secret = X25519PrivateKey.from_private_bytes(secret.reveal())

@@ -52,7 +52,7 @@ log = Log("agent.gateway")
 def layout_of(
     interface: str, overlay: Collection[IPNetwork], pools: Collection[IPNetwork]
 ) -> Layout:
-    """Return the layout for a device interface. Its names differ from those of other agents."""
+    """Return the names and numbers that the devices' ACL rules use, unique to this agent."""
     digest = zlib.crc32(interface.encode())
     return Layout(interface, f"wgm-p{digest:08x}", group_of(interface), overlay, pools)
 
@@ -68,7 +68,7 @@ def _table_name(interface: str) -> str:
 
 
 class PairFilter(BaseFilter):
-    """The only writer of the device interface's filter while the agent runs."""
+    """Applies the devices' ACL to nftables, as that filter's only writer while the agent runs."""
 
     def __init__(
         self,
@@ -78,7 +78,10 @@ class PairFilter(BaseFilter):
         counters: Counter[str],
         flush: Callable[[], None],
     ) -> None:
-        """``flush`` sends the client's queries, and calls ``apply``. Raises NetworkError."""
+        """Open the sockets of the devices' ACL filter. Raises NetworkError.
+
+        ``flush`` sends the pending lookups to the map servers, and calls ``apply``.
+        """
         super().__init__(pairs)
         self._layout = layout
         self._problems = problems
@@ -93,29 +96,29 @@ class PairFilter(BaseFilter):
         self._path_error: NetworkError | UnavailableError | None = None
 
     async def start(self, network: Network, *, has_policy: bool) -> None:
-        """Take over the tables of a former run. Raises NetworkError.
+        """Take over the nftables ACL tables of the previous run. Raises NetworkError.
 
-        ``has_policy`` is the host's last knowledge, which counts until a server answers.
+        ``has_policy`` says whether the tenant last had a policy, and holds until a server answers.
         """
         self.adopt(self._tables.read_grants(), has_policy=has_policy)
         await self._repair_path(network)
         self.apply()
 
     def close(self) -> None:
-        """Close the sockets. The lasting table stays."""
+        """Close the sockets. The persistent nftables table stays."""
         self._resources.close()
         self._tables.close()
         self._problems.remove(NO_FILTER)
 
     async def maintain(self, network: Network) -> NoReturn:
-        """Repair the tables and the path through the agent, and let unused pairs expire."""
+        """Keep the ACL tables and packet reinjection working, and expire idle pairs, forever."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._tables.keep(self._repair_tables, log.warning))
             await self._check_forever(network)
         raise AssertionError
 
     async def repair_before_stop(self) -> None:
-        """See ``TableOwner.repair_before_stop``."""
+        """Repair the ACL tables at shutdown, or a recent flush would outlast the agent."""
         await self._tables.repair_before_stop()
 
     async def _repair_tables(self) -> None:
@@ -136,7 +139,7 @@ class PairFilter(BaseFilter):
             self._flush()
 
     async def expire(self) -> None:
-        """Forget the pairs that no packet has used since the last call. Raises NetworkError."""
+        """Forget the address pairs that were idle since the last call. Raises NetworkError."""
         self._pairs.expire(await self._read_tables(self._tables.read_matches))
 
     async def _read_tables(self, read: Callable[[], T]) -> T:
@@ -149,17 +152,20 @@ class PairFilter(BaseFilter):
             self._counters["packet_denied"] = self._denied_before + self._tables.count_denied()
 
     def count_pairs(self) -> int:
-        """Return the number of known pairs."""
+        """Return the number of address pairs whose grants are known."""
         return len(self._pairs.grants)
 
     # The state of the tables
 
     def is_ready(self) -> bool:
-        """See ``DeviceFilter.is_ready``."""
+        """Return whether the kernel enforces the latest ACL, or the tenant has no policy."""
         return not self._has_policy or (self._is_current and self._path_error is None)
 
     def apply(self) -> None:
-        """Write the changed pairs, and then send their packets. A later call retries a failure."""
+        """Write changed address pairs to the ACL tables, and reinject the packets that waited.
+
+        After a failure, the next call tries again.
+        """
         changed, muted, packets = self._pairs.take_output()
         if muted is not None:
             self._tables.mute(muted)
@@ -191,7 +197,7 @@ class PairFilter(BaseFilter):
         self._tables.write(self._pairs.grants)
         if is_first:
             older_connections.forget_for_devices(self._layout.overlay, self._layout.pools)
-        # A member that takes over a second time still tracks the connections of its first turn,
+        # A member that takes over a second time still tracks the connections of its first term,
         # and would find their sequence numbers invalid. A container may not change this setting.
         try:
             sysctl.write("net", "netfilter", "nf_conntrack_tcp_be_liberal", value=1)

@@ -1,10 +1,10 @@
-"""The pairs of addresses that are in use at a gateway, and what a policy allows to each (ADR 26).
+"""A gateway's ACL cache: the address pairs in use, and what the policy allows to each (ADR 26).
 
-The kernel hands over the packets of an unknown pair. They wait here until a server has answered
-and the filter has the answer, and then pass the filter again. Nothing here does I/O.
+The kernel hands over the packets of an unknown pair. They are queued here until a server has
+answered and the filter has the answer, and are then reinjected. Nothing here does I/O.
 
-All work is charged to a packet's *sender*: the device or peer that has its source address. Senders
-take turns at the servers, and each has a limit on its packets and its pairs.
+All work is charged to a packet's *sender*: the device or peer that has its source address. The
+senders' queries go out in round robin, and each sender has a limit on its packets and its pairs.
 """
 
 from collections import Counter
@@ -63,7 +63,7 @@ NOBODY = Owner(None, ())
 
 
 class Packet(NamedTuple):
-    """A packet for which the filter knows no pair."""
+    """A packet whose address pair is not in the ACL filter yet."""
 
     source: IPAddress
     destination: IPAddress
@@ -73,7 +73,7 @@ class Packet(NamedTuple):
 
 
 class Output(NamedTuple):
-    """The work for the filter, in this order."""
+    """The work for the ACL filter: changed pairs, muted sources, then packets to reinject."""
 
     changed: set[Pair]  # whose entries in ``Pairs.grants`` may differ from the kernel's
     muted: list[IPNetwork] | None  # the sources of all muted senders; None if they are the same
@@ -82,7 +82,7 @@ class Output(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class _Sender:
-    """The share of one device or peer. The dictionaries of its known pairs have no values."""
+    """The quota usage of one device or peer. Its dictionaries of pairs serve as ordered sets."""
 
     name: Hashable
     allowed: dict[Pair, None] = field(default_factory=dict)  # the oldest first
@@ -90,7 +90,7 @@ class _Sender:
     packets: int = 0  # that wait
 
     def count_pairs(self) -> int:
-        """Return the number of its known pairs."""
+        """Return the number of this sender's cached address pairs."""
         return len(self.allowed) + len(self.denied)
 
 
@@ -107,7 +107,7 @@ class _Device(NamedTuple):
 
 
 class Pairs:
-    """The known pairs, and those that wait for an answer.
+    """The address pairs whose grants are cached, and those that wait for a server's answer.
 
     Attributes:
         grants: The rights of each known pair (``wgmap.protocol.grants``). Do not change it.
@@ -121,7 +121,10 @@ class Pairs:
         overlay: Collection[IPNetwork],
         host_at: Callable[[IPAddress], Owner],
     ) -> None:
-        """``host_at`` returns the owner of an address that no device has, or NOBODY."""
+        """Create an empty cache of the ACL's address pairs.
+
+        ``host_at`` returns the owner of an address that no device has, or NOBODY.
+        """
         self.grants: dict[Pair, str] = {}
         self._client = client
         self._timers = timers
@@ -144,7 +147,7 @@ class Pairs:
         self._released: list[Packet] = []
 
     def take_output(self) -> Output:
-        """Return and clear the work for the filter."""
+        """Return and clear the pending work for the ACL filter."""
         sources = chain.from_iterable(self._muted.values())
         muted = list(sources) if self._has_muted_changed else None
         output = Output(self._changed, muted, self._released)
@@ -154,7 +157,7 @@ class Pairs:
         return output
 
     def adopt(self, grants: Mapping[Pair, str]) -> None:
-        """Take over the pairs that a former run has left in the kernel."""
+        """Adopt the address pairs that the previous run has left in the kernel."""
         for pair, text in grants.items():
             # The senders are not known yet, and one that stood for all would exceed its limit.
             self._add(pair, self._sender(pair.source))
@@ -163,9 +166,10 @@ class Pairs:
     # Packets
 
     def on_packet(self, now: float, packet: Packet) -> None:
-        """Queue a packet, and ask about its pair."""
+        """Queue a packet, and look up the grants of its address pair."""
         owner = self._owner_of(packet.source)
-        if owner is NOBODY and packet.is_reply:  # A device pays for its servers on the Internet.
+        # A device is charged for its servers on the Internet.
+        if owner is NOBODY and packet.is_reply:
             owner = self._owner_of(packet.destination)
         if not self._admit(now, owner):
             self._counters["pair_packets_dropped"] += 1
@@ -198,7 +202,7 @@ class Pairs:
         return self._host_at(address) if key is None else Owner(key, self._devices[key].prefixes)
 
     def _admit(self, now: float, owner: Owner) -> bool:
-        """Charge a sender for a packet, and return whether it is within its limits."""
+        """Count a packet against its sender's rate and queue limits; return whether it may wait."""
         if not self._packet_limit.allows(owner.name, now):
             self._mute(now, owner)
             return False
@@ -219,7 +223,7 @@ class Pairs:
     # Queries
 
     def _ask(self, now: float) -> None:
-        """Send the queries that the limits allow, one for each sender in turn."""
+        """Send the ACL lookups that the rate limits allow, in round robin over the senders."""
         while self._unasked:
             if len(self._asked) >= MAX_QUERIES or not self._query_limit.allows(None, now):
                 if not self._timers.is_set(self._ask):
@@ -239,10 +243,10 @@ class Pairs:
             self._set_grants(pair, answer.services)
 
     def on_changes(self, now: float, prefixes: Iterable[IPNetwork] | None) -> None:
-        """Ask again about the pairs with an address in some prefixes, or about all.
+        """Look up again the pairs with an address in the changed prefixes, or all pairs.
 
         An allowed pair keeps its rights until the answer. A denied one is just forgotten, so the
-        pairs of a scan cost nothing; its next packet asks again.
+        pairs of a scan cost nothing; its next packet causes a new lookup.
         """
         affected = self.grants.keys() if prefixes is None else self._pairs_in(prefixes)
         by_sender: dict[_Sender, list[Pair]] = {}
@@ -253,20 +257,20 @@ class Pairs:
                 self._remove(pair)
             else:
                 by_sender.setdefault(self._entries[pair].sender, []).append(pair)
-        in_turns = list(filter(None, chain.from_iterable(zip_longest(*by_sender.values()))))
+        round_robin = list(filter(None, chain.from_iterable(zip_longest(*by_sender.values()))))
         # A change of single peers goes to the front, where the last one comes first.
         is_urgent = prefixes is not None
-        for pair in reversed(in_turns) if is_urgent else in_turns:
+        for pair in reversed(round_robin) if is_urgent else round_robin:
             self._client.refresh(now, PairQuery(*pair), self._on_answer, is_urgent=is_urgent)
 
     # Devices
 
     def adopt_device(self, key: bytes, prefixes: Prefixes) -> None:
-        """Take over a device that a former run has admitted. It keeps its pairs."""
+        """Take over a device that the previous run has admitted, keeping its cached grants."""
         self._store_device(key, _Device(prefixes, None))
 
     def set_device(self, key: bytes, prefixes: Prefixes, exit_grants: str) -> None:
-        """Add or change a device. An address that is new to it starts without any pair."""
+        """Add or change a device, and drop the cached grants of addresses that are new to it."""
         former = self._devices.get(key)
         self._forget(set(prefixes).symmetric_difference(former.prefixes if former else ()))
         self._drop_device(key)
@@ -276,7 +280,7 @@ class Pairs:
                 self._judge_exit(pair)
 
     def remove_device(self, key: bytes) -> None:
-        """Remove a device, with the pairs at the addresses that no other device has taken."""
+        """Remove a device, and the cached grants of its addresses that no other device has."""
         self._forget(self._drop_device(key))
 
     def _store_device(self, key: bytes, device: _Device) -> None:
@@ -303,7 +307,7 @@ class Pairs:
     # The table
 
     def expire(self, matches: Mapping[Pair, int]) -> None:
-        """Forget the pairs whose counts of packets are the same as in the last call."""
+        """Forget the address pairs whose packet counters have not changed since the last call."""
         for pair, count in matches.items():
             if pair not in self.grants:
                 continue
@@ -313,7 +317,7 @@ class Pairs:
             entry.matches = count
 
     def clear(self) -> None:
-        """Forget all pairs."""
+        """Forget all cached address pairs and their grants."""
         for pair in list(self._entries):
             self._remove(pair)
 
@@ -322,7 +326,7 @@ class Pairs:
             self._remove(pair)
 
     def _pairs_in(self, prefixes: Iterable[IPNetwork]) -> list[Pair]:
-        """Return the pairs with an address in some prefixes, in an order that no hash decides."""
+        """Return the (client, server) pairs with an address in these prefixes, in a fixed order."""
         found = (pairs for prefix in prefixes for _, pairs in self._by_address.inside(prefix))
         return sorted(set(chain.from_iterable(found)))
 

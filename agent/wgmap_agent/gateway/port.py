@@ -1,4 +1,4 @@
-"""The sockets with which the agent sees and delivers initiations on WireGuard's port."""
+"""The raw sockets that capture and reinject handshake initiations on the gateway's port."""
 
 import errno
 import socket
@@ -16,7 +16,7 @@ RECEIVE_BUFFER_BYTES = 1 << 20  # about a second of the flood that the table adm
 
 
 class DevicePort:
-    """Copies of initiations come from ``listeners``, one for each address family of the host."""
+    """Captures and reinjects handshake initiations. ``listeners`` has a socket per IP version."""
 
     def __init__(self, port: int) -> None:
         """Open the sockets. Raises NetworkError."""
@@ -39,11 +39,11 @@ class DevicePort:
             self.close = stack.pop_all().close
 
     def deliver_again(self, arrival: Arrival) -> None:
-        """Loop an initiation back, as if it had just come from its source. Raises OSError."""
+        """Reinject a handshake initiation with its original source address. Raises OSError."""
         destination = Endpoint(arrival.destination, self._port)
         packet = rawport.build_packet(arrival.source, destination, arrival.initiation.message)
         send_raw(destination.address, socket.IPPROTO_RAW, packet)
 
     def feed(self, initiation: bytes) -> None:
-        """Show WireGuard an initiation, so that it learns its timestamp. Raises OSError."""
+        """Pass WireGuard a handshake initiation, so that it rejects replays. Raises OSError."""
         self._feeder.sendto(initiation, (str(FEEDER), self._port))

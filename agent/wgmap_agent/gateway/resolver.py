@@ -1,4 +1,4 @@
-"""The name service for devices, at the first address of each pool (ADR 26).
+"""The DNS service for devices, at the first address of each pool (ADR 26).
 
 The gateway's table hands the devices' queries to these sockets. For a peer's name, the map servers
 are asked on behalf of the source address, which WireGuard has checked. Any other query is relayed
@@ -51,7 +51,7 @@ _ID_BYTES = 2  # at the start of a message (RFC 1035, section 4.1.1)
 
 
 def query_limit() -> Limit:
-    """Return a limit for the queries of devices, which all resolvers of a gateway share."""
+    """Return the rate limiter for devices' DNS queries, which a gateway's resolvers share."""
     return Limit(
         each=(QUERIES_PER_DEVICE, DEVICE_BURST),
         total=(ALL_QUERIES, ALL_QUERIES),
@@ -60,7 +60,7 @@ def query_limit() -> Limit:
 
 
 class Resolver(DnsSockets):
-    """Serves the devices on an interface at one endpoint. Invalid queries get no reply."""
+    """Answers the DNS queries of devices at one endpoint. Invalid queries get no reply."""
 
     def __init__(
         self,
@@ -126,7 +126,10 @@ class Resolver(DnsSockets):
         self._relay.send(relay_id + data[_ID_BYTES:], (str(self._address), DNS_PORT))
 
     def _on_relayed_reply(self, data: bytes, source: udp.SocketAddress) -> None:
-        """Pass on a reply from the DNS port, from which no ordinary user can send."""
+        """Pass the local resolver's DNS reply on to the device that asked.
+
+        It must come from port 53, from which no ordinary user can send.
+        """
         if source[1] == DNS_PORT and (relayed := self._relayed.pop(data[:_ID_BYTES], None)):
             client, query_id = relayed
             self._send(query_id + data[_ID_BYTES:], client)
@@ -166,7 +169,10 @@ class Resolver(DnsSockets):
                 writer.write(await self._relay_over_tcp(data))
 
     async def _relay_over_tcp(self, query: bytes) -> bytes:
-        """Return the reply, which begins with its length. Raises OSError or EOFError."""
+        """Relay a DNS query over TCP; return the reply with its length prefix.
+
+        Raises OSError or EOFError.
+        """
         async with asyncio.timeout(RELAY_TIMEOUT_S):
             reader, writer = await asyncio.open_connection(str(self._address), DNS_PORT)
             with closing(writer):

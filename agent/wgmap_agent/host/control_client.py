@@ -38,7 +38,7 @@ def request(path: Path, query: Json, timeout_s: float = ANSWER_S) -> Json:
 
 
 def parse(line: bytes) -> Json:
-    """Parse a line, which may quote a server. Raises ConfigError unless it is a JSON object."""
+    """Parse a line from the control socket as a JSON object. Raises ConfigError if it is none."""
     try:
         value = text.loads(line)
     except ValueError:

@@ -1,8 +1,8 @@
-"""Binds the control interface's UDP port, which any user can take before the first start.
+"""Binds the control interface's UDP port, or a spare one if another program has taken it.
 
-Without a port the agent would restore its known peers and never hear of their revocation. So it
-falls back on a port that only root can take. That is not the default, because a NAT may map all
-ports below 1024 to a few hundred.
+Any user can take the port before the first start. Without a port the agent would restore its known
+peers and never hear of their revocation. So it falls back on a port that only root can take. That
+is not the default, because a NAT may map all ports below 1024 to a few hundred.
 """
 
 import asyncio
@@ -22,7 +22,10 @@ log = Log("agent")
 
 
 async def bind(config: AgentConfig, wireguard: WireGuardInterface, kernel: Kernel) -> AgentConfig:
-    """Bind a port, and return the configuration with that port. Raises WgmapError."""
+    """Bind the control interface's UDP port, or a spare one if that is taken.
+
+    Returns the configuration with the port that was bound. Raises WgmapError.
+    """
     link = await kernel.network.link(kernel.network.index(wireguard.name))
     if not link.is_up:
         await _bring_up(wireguard, kernel, config.tun.mtu)
@@ -38,13 +41,16 @@ async def bind(config: AgentConfig, wireguard: WireGuardInterface, kernel: Kerne
 
 
 def with_port(config: AgentConfig, port: int) -> AgentConfig:
-    """Return a configuration with another ``control.port``."""
+    """Return a copy of the configuration with another ``control.port``."""
     control = config.control.model_copy(update={"port": port})
     return config.model_copy(update={"control": control})
 
 
 async def _bring_up(wireguard: WireGuardInterface, kernel: Kernel, mtu: int) -> None:
-    """Bring the link up on any free port. While it is down, a port is accepted but not bound."""
+    """Bring the control interface up, listening on any free UDP port.
+
+    While the link is down, WireGuard accepts a port setting without binding the port.
+    """
     await wireguard.configure(InterfaceConfig(listen_port=0))
     await kernel.apply(StateChange(Kind.LINK, Interface.CONTROL, None, mtu))
     for _ in range(MAX_POLLS):  # wireguard-go follows its link a moment later.

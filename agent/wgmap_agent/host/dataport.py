@@ -32,7 +32,10 @@ class DataPort:
     last_received: Received | None = None  # The reader of ``socket`` sets it.
 
     def __init__(self, family: socket.AddressFamily, port: int, mark: int) -> None:
-        """``mark`` is the tunnels' firewall mark. Raises NetworkError; EAFNOSUPPORT: no IPv6."""
+        """Open a raw socket on WireGuard's data port, which sends with the tunnels' ``mark``.
+
+        Raises NetworkError, with EAFNOSUPPORT if the host has no IPv6.
+        """
         self._port = port
         self._mtu_discover = _MTU_DISCOVER[family]
         with named_errors(f"raw socket for UDP port {port}, which needs CAP_NET_RAW"):
@@ -52,7 +55,8 @@ class DataPort:
         try:
             self._send(endpoint, message)
         except OSError as error:
-            if error.errno != errno.EMSGSIZE:  # A probe that does not fit has served its purpose.
+            # An MTU probe that is too large has served its purpose.
+            if error.errno != errno.EMSGSIZE:
                 raise
         finally:
             self.socket.setsockopt(*self._mtu_discover, _PMTUDISC_DONT)

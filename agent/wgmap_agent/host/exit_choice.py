@@ -1,4 +1,4 @@
-"""The choice of an exit node: ``wgmap-agent exit-node``, and following the chosen name.
+"""Selects the host's exit node (``wgmap-agent exit-node``), and tracks the address of its name.
 
 The state directory has the name and its last address, so a start needs no map server. A change of
 either is applied like a reload.
@@ -24,7 +24,7 @@ from wgmap_agent.host.store import EXIT_NODE, Store
 
 POLL_S = 0.05  # while a command waits for its effect
 APPLY_TIMEOUT_S = 15.0  # A reload takes 2 s at most, and a first contact 3 s until it has failed.
-CHECK_S = 1.0  # between two looks at the exit, which send nothing
+CHECK_S = 1.0  # between two checks of the exit's state, which send nothing
 RETRY_S = 10.0  # between two queries for the name while the exit does not work
 REFRESH_S = 300.0  # the same while it works
 
@@ -32,7 +32,7 @@ log = Log("agent.exit")
 
 
 async def guard(config: AgentConfig) -> bool:
-    """Block all other paths if an exit is chosen, and return whether one is. Raises WgmapError.
+    """Install the kill switch if an exit is chosen, and return whether one is. Raises WgmapError.
 
     This needs no interface, key or map server, so it can precede the network and the agent.
     """
@@ -47,23 +47,26 @@ async def guard(config: AgentConfig) -> bool:
 
 
 class ExitChooser:
-    """The only writer of the choice."""
+    """Selects or clears the host's exit node. Nothing else writes that choice."""
 
     def __init__(self, store: Store, running: Callable[[], Loop]) -> None:
-        """Keep ``running``, which returns the current loop or raises UnavailableError."""
+        """Store the state directory, and a function that returns the agent's current ``Loop``.
+
+        That function, ``running``, raises UnavailableError while no loop runs.
+        """
         self._store = store
         self._running = running
         self._lock = asyncio.Lock()
 
     def status_while_starting(self) -> ExitStatus | None:
-        """Describe the chosen exit while no loop runs."""
+        """Describe the chosen exit node while the agent's event loop is not running."""
         with suppress(ConfigError):  # The start fails for the same reason, and reports it.
             if choice := self._store.exit_choice():
                 return ExitStatus(choice.name, None, None, ExitState.CONNECTING, None)
         return None
 
     async def use(self, name: str) -> None:
-        """Choose a peer or a group, and wait for the result. Raises WgmapError."""
+        """Choose a peer or a group as the exit node, and wait for the result. Raises WgmapError."""
         async with self._lock:
             loop = self._running()
             address = await loop.names.address(name)
@@ -81,14 +84,14 @@ class ExitChooser:
         await self._wait_for_contact()
 
     async def off(self) -> None:
-        """Use no exit, and wait until the other paths are open. Raises WgmapError."""
+        """Stop using an exit node, and wait until the kill switch is removed. Raises WgmapError."""
         async with self._lock:
             await self._switch(None)
 
     async def follow(self) -> NoReturn:
-        """Keep the address equal to that of the name, which an operator may give to another peer.
+        """Re-resolve the exit node's name regularly, since an operator may give it to another peer.
 
-        The name is resolved at once when another peer has the address.
+        The name is also resolved at once when the exit's address passes to another peer.
         """
         asked_at = -inf
         asked_about = None
@@ -112,7 +115,7 @@ class ExitChooser:
                 await self._switch(ExitChoice(choice.name, address))
 
     async def _switch(self, choice: ExitChoice | None) -> None:
-        """Save a choice, and wait until a loop has put it into the kernel. Raises WgmapError."""
+        """Save the choice of an exit node, and wait until the kernel has it. Raises WgmapError."""
         if choice != self._store.exit_choice():
             await asyncio.to_thread(self._store.save_exit_choice, choice)
             log.info("exit node", name=choice and choice.name, address=choice and choice.address)

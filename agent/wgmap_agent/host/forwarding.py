@@ -25,7 +25,7 @@ _ACCEPT_RA_ALWAYS = 2
 
 
 class Readiness(NamedTuple):
-    """The result of ``check``."""
+    """Whether a host is ready to forward, and for which IP versions: the result of ``check``."""
 
     obstacles: list[Note]  # A host without any is ready.
     exit_versions: frozenset[int]  # the IP versions that it forwards to the Internet
@@ -35,10 +35,10 @@ class Readiness(NamedTuple):
 def check(
     identity: Identity, interface: str, reach: Reach, addresses: Collection[IPAddress]
 ) -> Readiness:
-    """Find a host's obstacles to serving its networks, its group and the clients of its exit.
+    """Find what keeps a host from forwarding for its networks, its group or its exit's clients.
 
     ``interface`` is the data interface, and ``addresses`` are the host's global ones in the
-    underlay. A member that stands by needs all that its holder does.
+    underlay. A standby member has the same requirements as the holder.
 
     Many uplinks have only one IP version, so an exit is ready with one. Forwarding that is off is
     always an obstacle, because the uplink shows that the version was meant to work.
@@ -69,7 +69,7 @@ def check(
 def _exit_gaps(
     identity: Identity, reach: Reach, addresses: Collection[IPAddress]
 ) -> Iterator[tuple[int, Note]]:
-    """Yield each IP version in which an exit has no way to the Internet, with the first reason."""
+    """Yield each IP version in which an exit cannot reach the Internet, with the first reason."""
     for version in SETTINGS:
         name = f"IPv{version}"
         if all(prefix.version != version for prefix in identity.overlay):

@@ -34,7 +34,7 @@ TUN_QUEUE = 4_096  # packets; the default of 500 drops half of a burst to 1,024 
 
 
 class Changed(IntEnum):
-    """Extent of the changes by other programs. A higher value includes the lower ones."""
+    """How much of the kernel's state other programs changed. A higher value includes the lower."""
 
     NOTHING = 0
     FOREIGN_ROUTES = 1  # packets may now leave the host from another address
@@ -42,7 +42,7 @@ class Changed(IntEnum):
 
 
 class Kernel:
-    """The network namespace of the thread that calls ``open_kernel``.
+    """Reads and changes the network state in the namespace of the caller of ``open_kernel``.
 
     Unless they say otherwise, its methods raise NetworkError.
     """
@@ -55,7 +55,7 @@ class Kernel:
         changes: ChangeListener,
         nftables: Table,
     ) -> None:
-        """``table`` is the routing table of our routes."""
+        """Store the open netlink handles. ``table`` is the routing table for the agent's routes."""
         self.names = names
         self.network = network
         self.firewall = nftables
@@ -76,7 +76,7 @@ class Kernel:
     # Reading
 
     async def read(self) -> State:
-        """Return the entries of KINDS that the agent owns. ENODEV means that an interface is gone.
+        """Return the agent's links, addresses, routes and rules. ENODEV: an interface is gone.
 
         A link that is down counts as missing.
         """
@@ -134,7 +134,7 @@ class Kernel:
     # Events
 
     def changed(self) -> Changed:
-        """Drain the sockets in ``events``, and return how much other programs have changed."""
+        """Read pending netlink events; return how much network state other programs changed."""
         changed = self._drain_changes()
         return Changed.STATE if self.firewall.keeper.is_repair_due() else changed
 
@@ -150,7 +150,7 @@ class Kernel:
             return Changed.STATE
 
     def _classify(self, event: netlink.Frame) -> Changed:
-        """Judge an event by its header, because a routing daemon can cause thousands a second."""
+        """Classify a netlink event by its header: a routing daemon can cause thousands a second."""
         if event.port == self.network.port:
             return Changed.NOTHING
         if route_protocol(event) in {None, PROTOCOL}:
@@ -160,7 +160,10 @@ class Kernel:
     # Changing
 
     async def apply(self, change: StateChange) -> None:
-        """Apply one change of KINDS. Idempotent. ENODEV means that its interface does not exist."""
+        """Apply one change of a link, address, redirect, route or rule to the kernel. Idempotent.
+
+        The error ENODEV means that the change's interface does not exist.
+        """
         network = self.network
         match change:
             case StateChange(Kind.LINK, Interface() as interface, _, int(mtu)):
@@ -185,7 +188,10 @@ class Kernel:
                 raise AssertionError(change)
 
     def _route(self, name: Any, entry: RouteEntry) -> Route:
-        """Convert an entry to a kernel route; ``_read_routes`` describes the forms of ``name``."""
+        """Convert a route of the core's state to a netlink ``Route``.
+
+        ``name`` is its prefix, or a tuple (prefix, metric, table).
+        """
         prefix, metric, table = name if isinstance(name, tuple) else (name, 0, self._table)
         return Route(prefix, self.names[entry.interface], entry.source, metric, table, entry.mtu)
 
@@ -202,9 +208,9 @@ class Kernel:
 async def open_kernel(
     names: Mapping[Interface, str], table: int, nftables: Table | None = None
 ) -> AsyncIterator[Kernel]:
-    """Open the sockets of a ``Kernel`` for the duration of the block. Raises NetworkError.
+    """Open the netlink sockets, and yield a ``Kernel`` that uses them. Raises NetworkError.
 
-    If the caller brings ``nftables``, those stay open.
+    They are closed after the ``with`` block, except those of a given ``nftables``.
     """
     async with AsyncExitStack() as stack:
         network = await stack.enter_async_context(Network())

@@ -1,4 +1,4 @@
-"""The socket at which the agent hears the map servers, even if another program has its port.
+"""The socket for LISP messages from the map servers; it works even if its port is taken.
 
 RFC 9301 fixes the port, and any user may bind it while the agent does not. That must not keep a
 revocation from the agent. A raw socket gets a copy of each datagram, whoever has the port.
@@ -40,6 +40,9 @@ def send(sock: socket.socket, server: IPv6Address, datagram: bytes) -> None:
 
 
 def send_opener(sock: socket.socket, server: IPv6Address) -> None:
-    """Show this host's firewall an empty datagram to a map server (see ``firewall.control``)."""
+    """Open a pinhole in this host's firewall with an empty datagram to a map server.
+
+    See ``firewall.control``.
+    """
     with suppress(OSError):  # The next real message fails too, and is counted.
         send(sock, server, b"")

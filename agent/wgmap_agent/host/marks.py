@@ -6,7 +6,7 @@ each rewrite some of the upper 24, also in our packets.
 
 
 def mask(fwmark: int) -> int:
-    """Return the mask of the byte that counts: the lowest one that is not zero."""
+    """Return the mask of the firewall mark's significant byte: the lowest that is not zero."""
     return next(byte for byte in (0xFF, 0xFF00, 0xFF_0000, 0xFF00_0000) if fwmark & byte)
 
 

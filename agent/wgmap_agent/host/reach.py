@@ -1,4 +1,4 @@
-"""The destinations of a host's links, by their routes and carriers; no other machine is probed."""
+"""Finds what a host can reach from its routes and link states, without probing other machines."""
 
 from collections.abc import Collection, Iterable
 from ipaddress import ip_address
@@ -33,7 +33,7 @@ def read(
     fwmark: int,
 ) -> Reach:
     """Look up the routes that the host has besides the overlay's. Raises NetworkError."""
-    to_servers = _ways_to(servers, fwmark)
+    to_servers = _routes_to(servers, fwmark)
     to_internet = routes_to_internet(fwmark)
     uplinks = {route.link for route in (*to_servers, *to_internet)}
     # The route to an address of the host stays while its link is down.
@@ -41,7 +41,7 @@ def read(
 
     def is_reached(network: IPNetwork) -> bool:
         # A route to a part is enough. A default route counts only if its link lies in the network.
-        known = (*routes, *_ways_to([network[1]], fwmark))
+        known = (*routes, *_routes_to([network[1]], fwmark))
         prefixes = {route.prefix for route in known if route.has_carrier} - ignored
         links = {each.index for each in addresses if each.interface.ip in network}
         return overlaps(network, prefixes) or not links.isdisjoint((*uplinks, _LOOPBACK))
@@ -56,10 +56,10 @@ def read(
 
 def routes_to_internet(fwmark: int = 0) -> list[LinkRoute]:
     """Return the working route of each IP version that has one. Raises NetworkError."""
-    return _ways_to(_PUBLIC_ADDRESSES, fwmark)
+    return _routes_to(_PUBLIC_ADDRESSES, fwmark)
 
 
-def _ways_to(targets: Iterable[IPAddress], fwmark: int) -> list[LinkRoute]:
+def _routes_to(targets: Iterable[IPAddress], fwmark: int) -> list[LinkRoute]:
     found = (link_routes.look_up(target, fwmark) for target in targets)
     return [route for route in found if route and route.has_carrier]
 
@@ -67,7 +67,7 @@ def _ways_to(targets: Iterable[IPAddress], fwmark: int) -> list[LinkRoute]:
 def _downlinks(
     routes: Iterable[LinkRoute], addresses: Iterable[Address], uplinks: set[int]
 ) -> frozenset[int]:
-    """Return the links that have a static, private address and lead no further.
+    """Return the LAN interfaces: those with a static, private address and no route via a gateway.
 
     DHCP and advertisements can withhold a gateway, but their addresses usually expire.
     """

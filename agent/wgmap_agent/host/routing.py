@@ -43,7 +43,7 @@ def first_priority(host_rules: Iterable[Rule]) -> int:
 
 
 def server_interfaces(host_rules: Iterable[Rule]) -> set[str]:
-    """Return the interfaces of a map server on this host, which has a blackhole rule for each."""
+    """Return the interfaces of a map server on this same host, found by its blackhole ip rules."""
     return {
         rule.input_interface
         for rule in host_rules
@@ -58,7 +58,7 @@ def policy_rules(
     addresses: Collection[IPAddress],
     relays: Collection[IPNetwork],
 ) -> Iterator[Rule]:
-    """Yield our rules. ``addresses`` are those of the host's uplinks.
+    """Yield the agent's policy routing rules. ``addresses`` are those of the host's uplinks.
 
     A default route does not lead to a router's network, or its packets would leave in the clear
     while that link is down. The exception is a network in which the uplink itself lies.
@@ -75,7 +75,8 @@ def policy_rules(
             yield rule(priority=first, destination=network, table=MAIN_TABLE, suppress_prefixlen=0)
         skip = partial(rule, priority=first + 1, action=Action.GOTO, goto=first + 3)
         yield skip(fwmark=config.underlay.fwmark, fwmask=marks.mask(config.underlay.fwmark))
-        # A strict reverse path filter looks up the way back for a tunnel's packet without a mark.
+        # A strict reverse path filter looks up the route to a tunnel packet's source without a
+        # mark.
         for port in (config.control.port, config.data.port):
             yield skip(input_interface="lo", udp_source_port=port)
         for prefix in _of_family(skipped, family):
@@ -92,7 +93,7 @@ def policy_rules(
 def exit_rules(
     config: AgentConfig, host_rules: Collection[Rule], connected: Collection[IPNetwork]
 ) -> Iterator[Rule]:
-    """Yield the further rules of a host that uses an exit node, and has ``connected`` networks."""
+    """Yield the extra policy rules of a host that uses an exit and has ``connected`` networks."""
     for family in (4, 6):
         first = first_priority(rule for rule in host_rules if rule.family == family)
         rule = partial(Rule, family=family)

@@ -1,4 +1,7 @@
-"""Runs the TLS links that the core wants (``tls_fallback``), and reports their events."""
+"""Runs the TLS connections that carry control tunnels where UDP is blocked.
+
+The core decides which of these *links* it wants (``tls_fallback``), and is told of their events.
+"""
 
 import asyncio
 import importlib
@@ -16,7 +19,7 @@ log = Log("agent")
 
 
 class TlsLinks:
-    """One task for each link."""
+    """The TLS connections (links) that carry control tunnels over TCP, each run by its own task."""
 
     def __init__(
         self,
@@ -24,17 +27,21 @@ class TlsLinks:
         on_opened: Callable[[TlsLink, Endpoint], None],
         on_failed: Callable[[TlsLink, str], None],
     ) -> None:
-        """``on_opened`` gets a link's endpoint on loopback, and ``on_failed`` why it has ended."""
+        """Store the callbacks, without opening any TLS connection yet.
+
+        ``on_opened`` gets the loopback endpoint at which WireGuard reaches a new connection, and
+        ``on_failed`` the reason why a connection has ended.
+        """
         self.config = config  # for the next links
         self._on_opened = on_opened
         self._on_failed = on_failed
         self._tasks: dict[TlsLink, asyncio.Task[None]] = {}
 
     def update(self, links: frozenset[TlsLink]) -> None:
-        """Start and end tasks, so that exactly these links run.
+        """Open and close TLS connections to map servers, so that exactly the given ones run.
 
-        Call this before a tunnel gets another endpoint. A late message from its link would make
-        WireGuard roam back.
+        Call this before a control tunnel gets another endpoint. A late message from its old TLS
+        connection would make WireGuard roam back.
         """
         for link in self._tasks.keys() - links:
             self._tasks.pop(link).cancel()
@@ -42,7 +49,7 @@ class TlsLinks:
             self._tasks[link] = start_task(self._run(link))
 
     async def close(self) -> None:
-        """End all links."""
+        """Close all TLS connections to the map servers."""
         tasks = list(self._tasks.values())
         self.update(frozenset())
         await asyncio.gather(*tasks, return_exceptions=True)

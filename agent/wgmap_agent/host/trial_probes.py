@@ -1,4 +1,7 @@
-"""Sends the core's trial probes (``dead_flows``) from new UDP ports, and reads the answers."""
+"""Sends NAT probes to silent map servers from new UDP source ports, and reads the replies.
+
+A reply shows that only the old flow is blackholed, as by a stale NAT entry (``dead_flows``).
+"""
 
 import asyncio
 import socket
@@ -14,17 +17,17 @@ LIFETIME_S = 10.0  # of the sockets; far above any round trip
 
 
 class TrialProbes:
-    """The sockets of the latest trial: one for each source address, on an ephemeral port."""
+    """Sends NAT probes from new ephemeral ports, with one short-lived socket per source address."""
 
     def __init__(self, fwmark: int, on_answer: Callable[[bytes], None]) -> None:
-        """``on_answer`` gets each datagram that arrives, unchecked."""
+        """Start without sockets. ``on_answer`` will get each reply to a NAT probe, unchecked."""
         self._fwmark = fwmark
         self._on_answer = on_answer
         self._sockets: dict[IPAddress, socket.socket] = {}
         self._timer: asyncio.TimerHandle | None = None
 
     def send(self, probes: list[OutgoingProbe]) -> None:
-        """End the former trial, and send these probes. A failure counts as packet loss."""
+        """Send NAT probes from new UDP ports, closing the previous ones. Errors count as loss."""
         self.close()
         self._timer = asyncio.get_running_loop().call_later(LIFETIME_S, self.close)
         for source, destination, data in probes:

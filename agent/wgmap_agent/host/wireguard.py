@@ -24,7 +24,7 @@ class WireGuard:
     """The data interface and the control interface. Both outlive the agent."""
 
     def __init__(self, keys: Iterable[PrivateKey]) -> None:
-        """``keys`` are the private keys that a change may select by their public key."""
+        """Store the private keys that the interfaces may use; the core names them by public key."""
         self.keys = {key.public: key for key in keys}
         self.interfaces: dict[Interface, WireGuardInterface] = {}
 

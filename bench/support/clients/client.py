@@ -66,7 +66,7 @@ class Answer(NamedTuple):
 
 
 class Client:
-    """A member with a control tunnel to each server. Servers are identified by name."""
+    """A simulated agent with a control tunnel to each server. Servers are identified by name."""
 
     def __init__(
         self, member: Member, servers: Sequence[ServerEndpoint], send: Send, on_contact: OnContact

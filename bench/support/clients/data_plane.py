@@ -32,7 +32,7 @@ PROTOCOL_UDP = 17
 
 @dataclass(slots=True)
 class _Tunnel:
-    """One member's end of its tunnel to one peer."""
+    """A simulated client's end of its data tunnel to one peer."""
 
     member: Member
     peer: PublicKey
@@ -47,7 +47,7 @@ class _Tunnel:
         return self.member.data_key.public < self.peer
 
     def seal(self, contact: int) -> Seal:
-        """Return the keys of a contact that the peer began."""
+        """Return the keys for the early packets of a tunnel setup that the peer initiated."""
         return self.secrets.seals(contact, self.peer, asked=False)[0]
 
 
@@ -100,7 +100,7 @@ class DataPlane:
         return tunnels[peer]
 
     def _find_contact(self, member: Member, header: Header, datagram: bytes) -> bool:
-        """Return whether a message has a contact. A known peer begins one without notification."""
+        """Return whether a message belongs to a contact. A known peer needs no notification."""
         if header.contact in self._contacts:
             return True
         for tunnel in self._tunnels.get(member, {}).values():
@@ -117,7 +117,7 @@ class DataPlane:
         return handshake.message
 
     def _on_early(self, header: Header, datagram: bytes) -> list[bytes]:
-        """Return the replies to a message of the peer's agent."""
+        """Return the replies to an early packet or other setup message from the peer's agent."""
         tunnel, seal = self._contacts[header.contact]
         payload = seal.open(datagram)
         if payload is None:
@@ -136,7 +136,7 @@ class DataPlane:
         return replies
 
     def _on_sync(self, tunnel: _Tunnel, seal: Seal, sync: Sync) -> list[bytes]:
-        """Take part in a reset. A client has no timers: it relies on the agent's repeats."""
+        """Take part in a handshake reset. A client has no timers, so only the agent retransmits."""
         agreement = tunnel.agreement
         was_off = agreement.step is Step.OFF
         replies = []

@@ -1,4 +1,4 @@
-"""The identities of simulated clients."""
+"""The keys and addresses of simulated clients."""
 
 import hashlib
 from dataclasses import dataclass
@@ -48,7 +48,7 @@ class Member:
 
     @property
     def enrolment(self) -> dict[str, object]:
-        """The peer for ``POST /v1/imports``. It must prove its endpoints, as an agent does."""
+        """The client's entry for ``POST /v1/imports``. It must prove its endpoints."""
         return {
             "name": f"c{self.number}",
             "prefixes": [str(host_prefix(self.eid))],

@@ -38,7 +38,7 @@ Bodies: TypeAlias = list[dict[str, object]]  # for the admin API
 
 
 class Return(NamedTuple):
-    """The course of a return after an outage."""
+    """The measurements of a mass reconnection, in which all agents register after an outage."""
 
     times_s: list[float]  # from its start to each agent's registration, in order; LOST for none
     counters: dict[str, int]  # of the messages that all agents sent and received
@@ -46,7 +46,7 @@ class Return(NamedTuple):
 
 
 class Crowd:
-    """The agents, their timers and their socket. Create it on a running loop."""
+    """Many simulated agents with their timers and one socket. Create it on a running loop."""
 
     def __init__(
         self,
@@ -69,13 +69,13 @@ class Crowd:
 
     @classmethod
     def with_tunnels(cls, netns: str, server: ServerEndpoint, cluster_key: ClusterKey) -> "Crowd":
-        """Return a crowd in a namespace to which the members' underlay addresses are local."""
+        """Return agents with control tunnels, in a namespace that has their underlay addresses."""
         context = Context(server.control, cluster_key)
         return cls(socket_in(netns, socket.AF_INET), server.endpoint, server, context)
 
     @classmethod
     def without_tunnels(cls, endpoint: tuple[str, int], server_address: IPv6Address) -> "Crowd":
-        """Return a crowd for ``insecure_listen``. All control addresses must be local."""
+        """Return agents for ``insecure_listen``. All their control addresses must be local."""
         sock = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         return cls(sock, endpoint, None, Context(server_address))
 
@@ -169,7 +169,7 @@ class Crowd:
         return Return(times_s, dict(self._context.counters), self._max_lag_s)
 
     async def offer_at_rate(self, rate: float) -> None:
-        """Start so many operations of ``Load`` in each second. All agents must be registered."""
+        """Start this many registrations and contacts per second. All agents must be registered."""
         self._load.offer_at_rate(now(), rate)
 
     async def watch_load(self, seconds: float) -> tuple[dict[str, float], float]:

@@ -2,7 +2,7 @@
 
 An operation is a changed registration or a first contact. Some hosts of each tenant contact each
 other, and the others move. A host that moves thus has no subscribers. It would otherwise gain some
-with each contact, and the same operation would get dearer during a run.
+with each contact, and the same operation would cost more during a run.
 """
 
 from collections import Counter, deque
@@ -65,7 +65,7 @@ class Load:
         self._timers.call_at(now if rate else NEVER, self._arrive)
 
     def on_registered(self, agent: SimulatedAgent) -> None:
-        """Count a registration."""
+        """Count a registration as completed."""
         self.counts[REGISTRATIONS] += 1
         self._registered_movers.append(agent)
 
@@ -82,7 +82,7 @@ class Load:
             self._count_if_completed(now, nonce, contact)
 
     def _arrive(self, now: float) -> None:
-        """Start an operation. The next one counts from this one's due time, even if it is late."""
+        """Start an operation, and schedule the next from its due time, even if it is late."""
         self.counts[OFFERED] += 1
         next(self._kinds)(now)
         self._next_at += self._rng.expovariate(self._rate)

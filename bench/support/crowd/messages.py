@@ -32,7 +32,7 @@ _TOKEN = SyncToken(UNKNOWN, 0).xtr()
 
 
 class Host:
-    """A member as an ordinary host: in a named tenant, with two addresses, behind a NAT.
+    """A simulated host: in a named tenant, with two overlay addresses, behind a NAT.
 
     Its messages have a blank sync token.
     """

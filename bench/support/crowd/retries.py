@@ -1,4 +1,4 @@
-"""The waits between the copies of a simulated agent's lookups and reports.
+"""The retransmission backoff of a simulated agent's lookups and reports.
 
 This follows ``wgmap_agent.core.control.retries``, for a cluster of one server.
 """
@@ -15,7 +15,7 @@ SETTINGS = Settings()
 
 
 class RetrySchedule:
-    """An agent's measurements of its server. ``rtt_s`` is 0 until there is one."""
+    """An agent's RTT estimate and backoff for its server. ``rtt_s`` is 0 until the first sample."""
 
     def __init__(self, rng: random.Random) -> None:
         self.rtt_s = 0.0
@@ -25,11 +25,11 @@ class RetrySchedule:
 
     @property
     def timeout_s(self) -> float:
-        """The time for which the server may owe an answer."""
+        """The timeout for the server's answer to a request."""
         return min(UNRESPONSIVE_S + 3 * self.rtt_s, ANSWER_TIMEOUT_S)
 
     def wait_s(self, repeats: int) -> float:
-        """Return the wait after a copy of a request. ``repeats`` is 0 for the first copy."""
+        """Return the backoff before the next retransmission; ``repeats`` counts from 0."""
         initial_s = max(
             SETTINGS.lookup_retry_s,
             min(SETTINGS.hedge_rtts * self.rtt_s, MAX_HEDGE_DELAY_S),
@@ -40,7 +40,7 @@ class RetrySchedule:
         return backoff(initial_s, max_s, repeats, self._rng)
 
     def add_rtt_sample(self, now: float, asked_at: float) -> None:
-        """Update the smoothed round trip with the reply to a request of that time."""
+        """Update the smoothed RTT from the reply to a request that was sent at ``asked_at``."""
         sample_s = now - asked_at
         if sample_s > ANSWER_TIMEOUT_S:
             return
@@ -53,7 +53,7 @@ class RetrySchedule:
             self.rtt_s = sample_s
 
     def detect_overload(self, delay_s: float) -> None:
-        """Judge the delay from the last copy of a request to its first answer."""
+        """Detect server overload from the delay between a request's last copy and its answer."""
         usual_s = SETTINGS.hedge_rtts * self.rtt_s or MAX_HEDGE_DELAY_S
         is_slow = delay_s > usual_s + SETTINGS.lookup_retry_s / 2
         self._overload_delay_s = delay_s if is_slow else 0.0

@@ -116,14 +116,14 @@ class ControlTunnel:
         self._keep_alive(now)
 
     def expire(self, now: float) -> None:
-        """End the session, and be at a random point between two initiations."""
+        """Expire the session, and put the handshake retry timer at a random phase."""
         self._reject_at = now
         self._context.timers.call_at(
             now + self._context.rng.uniform(0, REKEY_TIMEOUT_S), self._send_initiation
         )
 
     def rekey_by(self, at: float) -> None:
-        """Replace the current session early."""
+        """Bring the rekey of the current session forward to this time."""
         self._rekey_at = min(self._rekey_at, at)
 
     def _keep_alive(self, now: float) -> None:
@@ -155,7 +155,7 @@ class ControlTunnel:
         self._transmit(message)
 
     def _on_cookie_reply(self, now: float, reply: bytes) -> None:
-        """Keep the cookie for the next handshake message. WireGuard sends none earlier for it."""
+        """Store the cookie for the next handshake message, without sending that any earlier."""
         self._context.counters["cookie replies"] += 1
         if reply[4:8] == self._handshake_message[4:8]:  # the index of the message's sender
             self._cookie_reply = self._handshake_message, reply

@@ -1,5 +1,5 @@
-"""Pure functions that judge a history (docs/adr/0035-chaos-verdict.md). Start at ``all``.
+"""Pure functions that check a run's history (docs/adr/0035-chaos-verdict.md). Start at ``all``.
 
-``progress`` asks whether every effect came that was owed. All others check safety: they judge by
-the order of events, and have no bound on time but the staleness that the product itself promises.
+``progress`` checks liveness: that every required effect has occurred. All others check safety: they
+judge by the order of events, and their only time limit is the product's own staleness bound.
 """

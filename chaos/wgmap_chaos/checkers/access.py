@@ -1,7 +1,8 @@
-"""No packet passes without a right.
+"""Checks that no packet is forwarded unless the access rules allow it.
 
-None reaches a port that no policy has allowed. Once a closed port or a revoked device was seen
-closed, none passes until the next opening. ``progress`` demands that it is seen closed.
+No packet reaches a port that no policy has allowed. Once a closed port or a revoked device was seen
+blocked, no packet arrives until access is granted again. ``progress`` requires that it is seen
+blocked.
 """
 
 from collections.abc import Iterator
@@ -14,7 +15,7 @@ from wgmap_chaos.history.records import Flow, FlowRole, Op, Outcome
 
 
 def check(history: History) -> Result:
-    """Check all flows that have a witness. They count only if its packets show a working path."""
+    """Check each flow that can be denied, if its witness (an allowed flow) shows a working path."""
     checked = 0
     violations = []
     for name, log in history.flows.items():
@@ -31,7 +32,11 @@ def check(history: History) -> Result:
 
 
 def closings(history: History, flow: Flow) -> Iterator[tuple[float, float]]:
-    """Yield each period from an acknowledged end of a flow's right to the next try to grant it."""
+    """Yield each period in which a test flow must be blocked, as (start, end).
+
+    It starts when a port's closing or a device's revocation is acknowledged, and ends with the
+    next attempt to allow the flow.
+    """
     if flow.role is FlowRole.TOGGLED:
         openings = [call.begun for call in history.of(Op.OPEN)]
         for closing in history.of(Op.CLOSE, Outcome.OK):
@@ -58,7 +63,10 @@ def _closed_periods(
 def _split_at_rewinds(
     history: History, flow: Flow, since: float, until: float
 ) -> Iterator[tuple[float, float]]:
-    """Split a period where the filter boots from an older disk, and must learn the closing anew."""
+    """Yield the parts of a period, split wherever a host that filters the flow gets an old disk.
+
+    The restored disk has old access rules, so the host may forward blocked packets again.
+    """
     filters = {flow.target, *flow.gateways}
     for fault in history.faults:
         is_rewound = fault.effect.rewinds_disk and filters & {*fault.effect.targets}

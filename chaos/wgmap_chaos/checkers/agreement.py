@@ -12,7 +12,7 @@ from wgmap_chaos.history.history import History
 
 
 def check(history: History) -> Result:
-    """Compare all digests of each index, including those of one server before and after a crash."""
+    """Compare the state digests of each log index, also of one server before and after a crash."""
     servers: dict[int, dict[str, set[str]]] = defaultdict(lambda: defaultdict(set))
     for sample in history.digests + history.finals:
         servers[sample.index][sample.digest].add(sample.server)

@@ -42,7 +42,7 @@ NAMES = (*SAFETY, *progress.CHECKERS)
 
 
 def check(history: History) -> list[Result]:
-    """Run all checkers. One that saw nothing is left out, unless the scenario demands its work.
+    """Run all checkers, and omit those that checked nothing unless the scenario requires them.
 
     Raises ValueError if the history has no header.
     """
@@ -58,7 +58,7 @@ def check(history: History) -> list[Result]:
 
 
 def _completion(history: History) -> Result:
-    """Judge whether the run came to its end. A step that was stuck is a failure of progress."""
+    """Check that the chaos run reached its end; a wait that timed out counts as a violation."""
     stuck = (Violation(abort.error, abort.at) for abort in history.aborts if abort.is_stuck)
     played = len({fault.round for fault in history.faults})
     description = f"servers told their final state, after {played} rounds"

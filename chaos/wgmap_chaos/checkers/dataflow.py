@@ -1,7 +1,7 @@
-"""A direct flow loses nothing in a round whose faults disturb neither its ends nor its gateway.
+"""Checks that a direct flow loses no packet unless a fault hits its hosts or its gateway.
 
-This is invariant 4 of docs/architecture.md. It promises nothing for relayed flows, which only owe
-``progress``.
+This is invariant 4 of docs/internals/architecture.md. It does not cover relayed flows, which need
+only satisfy ``progress``.
 """
 
 from collections.abc import Iterator
@@ -13,7 +13,7 @@ from wgmap_chaos.history.records import FlowRole
 
 
 def check(history: History) -> Result:
-    """Check every direct flow, from the end of the warm-up."""
+    """Check every direct flow for packet loss, from the end of the warm-up."""
     checked = 0
     violations = []
     for name, log in history.flows.items():
@@ -29,9 +29,10 @@ def check(history: History) -> Result:
 
 
 def _undisturbed_periods(history: History, log: PacketLog) -> Iterator[tuple[float, float]]:
-    """Yield the periods between the rounds that disturb a flow.
+    """Yield the periods in which no fault was allowed to cost a test flow any packets.
 
-    Each ends with the last packet that arrived in it, because a fault also hits those in transit.
+    Each ends with the last packet that arrived before the next such fault, because a fault also
+    hits the packets in transit.
     """
     if not history.rounds:
         return

@@ -8,7 +8,7 @@ from wgmap_chaos.history.records import Call, Final, Op, Outcome
 
 
 def check(history: History) -> Result:
-    """Check registrations, enrolments and revocations."""
+    """Check the servers' final state against all registrations, enrolments and revocations."""
     writes = (Op.REGISTER, Op.ENROL, Op.REVOKE)
     acknowledged = sum(len(history.of(op, Outcome.OK)) for op in writes)
     rejected = _rejected_peers(history)
@@ -50,7 +50,7 @@ def _lost_writes(history: History, final: Final) -> Iterator[Violation]:
 
 
 def newest(history: History) -> dict[str, Call]:
-    """Return the acknowledged registration with the highest number for each unrevoked EID."""
+    """Return the latest acknowledged registration of each EID whose peer was not revoked."""
     revoked = {call.key for call in history.of(Op.REVOKE)}
     highest: dict[str, Call] = {}
     for call in history.of(Op.REGISTER, Outcome.OK):

@@ -1,4 +1,4 @@
-"""A reader of the feed gets each event once and in order, although it keeps changing its server."""
+"""Checks that a reader of the event feed gets each event once and in order, across servers."""
 
 from collections import Counter
 from collections.abc import Iterator
@@ -12,7 +12,7 @@ EVENT_OF = {Op.ENROL: "enrolled", Op.REVOKE: "revoked"}
 
 
 def check(history: History) -> Result:
-    """Check the sequence, and that each change acknowledged before the last read is in it."""
+    """Check the events' order, and that each change acknowledged before the last read has one."""
     reads = history.feed_reads
     seen = Counter((kind, subject) for read in reads for _, kind, subject in read.events)
     expected = [

@@ -19,7 +19,7 @@ from wgmap_chaos.checkers.result import Violation
 
 @dataclass(frozen=True, slots=True)
 class Acknowledged:
-    """The Map-Notify that acknowledged the registration ``number``."""
+    """A server's acknowledgement (Map-Notify) of the registration with this sequence number."""
 
     number: int
     server: str
@@ -48,13 +48,16 @@ class Cut:
     until: float
 
     def covers(self, server: str, sent: float, received: float, bound_s: float) -> bool:
-        """Return whether an exchange lies within the cut, after its first ``bound_s`` seconds."""
+        """Return whether a server answered a request while this partition denied it a quorum.
+
+        Requests in the first ``bound_s`` seconds are excluded: its lease may still be valid then.
+        """
         return server in self.servers and self.since + bound_s < sent and received < self.until
 
 
 @dataclass(frozen=True, slots=True)
 class Crash:
-    """A period in which a server's replica has ended, started again and got a lease."""
+    """The period from a replica's exit until it has restarted and regained a lease."""
 
     server: str
     since: float
@@ -71,11 +74,11 @@ class History:
     crashes: list[Crash] = field(default_factory=list)
 
     def broken(self, staleness_s: float) -> list[str]:
-        """Return a description of every violation."""
+        """Describe each violation of the freshness guarantees by the answers about this EID."""
         return [violation.text for violation in self.violations(staleness_s)]
 
     def violations(self, staleness_s: float) -> list[Violation]:
-        """Return every violation."""
+        """Return each violation of the freshness guarantees by the answers about this EID."""
         return [
             *self._stale_answers(staleness_s),
             *self._non_monotonic_answers(),
@@ -83,7 +86,7 @@ class History:
         ]
 
     def counts(self) -> dict[str, int]:
-        """Count each kind of event, so that a test can reject an empty history."""
+        """Count the answers and acknowledgements, so that a test can reject an empty history."""
         authoritative = [answer for answer in self.answered if answer.authoritative]
         in_cuts = [
             answer
@@ -128,7 +131,8 @@ class History:
     def _is_restarting(self, answer: Answered) -> bool:
         """Return whether an answer may come from a server that has had no lease since a crash.
 
-        A server saves its commit index lazily, so only a leader can tell it the last commits.
+        Such an answer may be older than those before the crash, because a server saves its commit
+        index lazily, and learns of the last commits only from the leader.
         """
         return any(
             crash.server == answer.server
@@ -151,7 +155,7 @@ class History:
 
 
 class _HighWaterMark:
-    """Finds the highest number that any client had received before a given time."""
+    """Finds the highest registration number that any client had received before a given time."""
 
     def __init__(self, messages: Iterable[Acknowledged | Answered]) -> None:
         self._increases: list[tuple[float, int]] = [(float("-inf"), 0)]

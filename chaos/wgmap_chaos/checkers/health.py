@@ -19,7 +19,7 @@ WIREGUARD_FACTOR = 8
 
 
 def check(history: History) -> Result:
-    """Check all processes; a fault of the same round must have declared each exit."""
+    """Check for process exits that no injected fault explains, for tracebacks and for leaks."""
     violations = [*_unexpected_exits(history), *_tracebacks(history), *_leaks(history)]
     return Result("health", len(history.samples), "samples of processes", tuple(violations))
 
@@ -53,7 +53,10 @@ def _leaks(history: History) -> Iterator[Violation]:
 
 
 def _longest_lived_samples(history: History) -> dict[tuple[str, str], list[Sample]]:
-    """Return the samples of each role's longest-lived process, without its warm-up."""
+    """Return the resource samples of the longest-lived process of each host and process type.
+
+    The samples from a process's first ``WARM_S`` seconds are omitted.
+    """
     by_process: dict[tuple[str, str, int], list[Sample]] = defaultdict(list)
     for sample in history.samples:
         by_process[sample.host, sample.role, sample.pid].append(sample)

@@ -1,7 +1,8 @@
-"""An agent's device holds few prefixes of a hostile peer, and never takes a revoked one back.
+"""Checks that agents limit a hostile peer's prefixes, and never reinstall a revoked peer.
 
-A peer also leaves a device in a reset or a reboot. So it counts as dropped only once the agent has
-saved its revocation too (docs/security.md). ``progress`` demands that it leaves.
+A handshake reset or a reboot also removes a peer from the WireGuard interface. So it counts as
+dropped only once the agent has saved its revocation too (docs/operate/security.md). ``progress``
+requires that it is removed.
 """
 
 from collections import defaultdict
@@ -16,7 +17,10 @@ MAX_PREFIXES = 128  # the limit of a server's message about one peer
 
 
 def check(history: History) -> Result:
-    """Check each pair of a hostile peer and an agent. It counts if the agent had installed it."""
+    """Check that no agent gave a hostile peer too many prefixes, or reinstalled a revoked one.
+
+    The result counts how often an agent had installed a hostile peer and then dropped it.
+    """
     checked = 0
     violations: list[Violation] = []
     by_agent = defaultdict[str, list[DeviceDump]](list)

@@ -1,4 +1,7 @@
-"""No attack of a tenant breaks a handler. ``progress`` demands that the others are served."""
+"""Checks that no request of the hostile tenant crashes an API handler (HTTP status 500).
+
+The checker ``progress`` verifies that the other tenants are still served.
+"""
 
 from http import HTTPStatus
 
@@ -7,9 +10,10 @@ from wgmap_chaos.history.history import History
 
 
 def check(history: History) -> Result:
-    """Check all volleys. A kind of attack counts once a server has done the work that it aims at.
+    """Report each burst of the hostile tenant's requests that got the HTTP status 500.
 
-    Only the second half of the run counts, so that a tenant whom a fault has silenced shows.
+    The result also counts the kinds of attack that a server processed in the second half of the
+    run. A low count reveals that a fault has stopped the attacks.
     """
     middle = (history.run.begun + history.declared_until) / 2
     served = {each.attack for each in history.volleys if not each.error and each.at > middle}

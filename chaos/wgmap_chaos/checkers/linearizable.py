@@ -57,7 +57,7 @@ class Model(Protocol[InT_contra, OutT_contra]):
 def find_violation(
     model: Model[InT, OutT], operations: Iterable[Operation[InT, OutT]]
 ) -> Operation[InT, OutT] | None:
-    """Return an operation of one object's history that no order explains, or None."""
+    """Return an operation that makes one object's history non-linearizable, or None."""
     waiting = deque(sorted(operations, key=lambda operation: operation.begun))
     candidates: list[Operation[InT, OutT]] = []
     state = model.initial

@@ -1,8 +1,9 @@
-"""Registrations and refreshes of each EID are linearizable.
+"""Checks that the registrations and refreshes (strongly consistent lookups) are linearizable.
 
-The model's state is the number of the current registration, 0 before the first. After a revocation
-it shows 0 for ever. Registrations take effect in the order of their numbers (nonces) through any
-server: an older one changes nothing, and is answered with the current number.
+Each EID is checked separately. Its state is the sequence number (nonce) of the current
+registration; lookups show 0 before the first one, and for ever after a revocation. Registrations
+take effect in the order of their numbers through any server: an older one changes nothing, and is
+answered with the current number.
 """
 
 from collections import defaultdict
@@ -19,7 +20,7 @@ REVOKED = 1 << 64  # above every nonce, because no registration follows a revoca
 
 
 class Asked(NamedTuple):
-    """The input of an operation."""
+    """The input of a registration, lookup or revocation, for the linearizability checker."""
 
     op: Op
     key: str
@@ -27,12 +28,15 @@ class Asked(NamedTuple):
 
 
 class Mapping:
-    """The model of one EID; implements ``linearizable.Model``."""
+    """The sequential specification of one EID's mapping, for the linearizability checker."""
 
     initial = 0
 
     def step(self, state: int, asked: Asked, answered: int | None) -> tuple[bool, int]:
-        """Apply one operation; ``answered`` is the number in its answer."""
+        """Return whether a call on the EID may get this answer, and the model's state after it.
+
+        ``answered`` is the registration's sequence number in the answer, or None if none came.
+        """
         if asked.op is Op.REVOKE:
             return True, REVOKED
         if asked.op is Op.REGISTER:
@@ -44,7 +48,7 @@ class Mapping:
 
 
 def check(history: History) -> Result:
-    """Check all EIDs of clients that register."""
+    """Check that the calls on each registered EID are linearizable."""
     by_eid: dict[str, list[Operation[Asked, int]]] = defaultdict(list)
     for operation in _operations(history):
         by_eid[operation.input.key].append(operation)
@@ -71,10 +75,11 @@ def _operations(history: History) -> Iterator[Operation[Asked, int]]:
 
 
 def _register(call: Call) -> Iterator[Operation[Asked, int]]:
-    """Yield the operations of a registration: two, if its answer shows a later registration.
+    """Convert a recorded registration into operations for the linearizability checker.
 
-    The request was retransmitted in that case. One copy may have taken effect, while the answer
-    belongs to another copy that arrived after the later registration, and so acts as a read.
+    It yields a write, and also a read if the answer shows a later registration. The request was
+    retransmitted in that case: one copy may have taken effect, while the answer belongs to another
+    copy that arrived after the later registration.
     """
     operation = _operation(call, Asked(call.op, call.key, call.value or 0))
     if operation.output is None or operation.output <= operation.input.value:

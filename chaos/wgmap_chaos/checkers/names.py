@@ -1,6 +1,7 @@
-"""A peer's name never yields another address, and is denied only if an end is down or restarts.
+"""Checks that DNS never returns a wrong address, and denies a name only if a host has a fault.
 
-Servers that do not know must not deny, because applications remember that.
+The fault must take the querying or the named host down, or restart it. A server that is unsure must
+not give a negative answer, because applications cache it.
 """
 
 from wgmap_chaos.checkers.result import Result, Violation
@@ -9,7 +10,7 @@ from wgmap_chaos.history.records import NameQuery
 
 
 def check(history: History) -> Result:
-    """Check all answers."""
+    """Check every DNS answer for a wrong address or an unexcused negative answer."""
     queries = [query for query in history.name_queries if query.ended < history.declared_until]
     violations = tuple(
         Violation(f"{query.source} got {problem} for {query.target}", query.ended)

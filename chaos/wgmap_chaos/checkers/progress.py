@@ -1,10 +1,11 @@
-"""Progress: every effect that is owed in a stage of a round has come by that stage's end.
+"""Checks liveness: operations succeed and changes take effect, during faults and after them.
 
-A run ends a stage when ``expectations`` has nothing pending, or after the one limit that means
-"stuck". So the run and its verdict ask the same function, and no other bound on time exists.
+Each round of faults has two stages: the hold, while the faults are active, and the recovery after
+they are healed. During the hold, an event is required if the faults leave a quorum and the hosts
+that it needs. During the recovery, every event is required.
 
-During a hold, an effect is owed if the faults leave a quorum and the hosts that it needs. After the
-heal, every effect is owed.
+A run ends a stage when ``expectations`` has nothing pending, or at the one timeout that means
+"stuck". So the run and its verdict use the same function, and there is no other time limit.
 """
 
 from collections import defaultdict
@@ -34,7 +35,10 @@ NOTIFICATION = "a subscriber is notified"
 
 
 class Expectation(NamedTuple):
-    """An effect that is owed. The first three fields identify it across stages."""
+    """An event that must occur during faults or the recovery, such as a flow delivering packets.
+
+    The first three fields identify it, so that an event that is expected twice is counted once.
+    """
 
     operation: str
     subject: str
@@ -44,7 +48,7 @@ class Expectation(NamedTuple):
 
 
 class _Scope:
-    """The part of the lab that the active faults of a stage leave working."""
+    """The servers and hosts of the lab that the currently injected faults leave working."""
 
     def __init__(self, history: History, stage: Stage) -> None:
         run = history.run
@@ -57,29 +61,29 @@ class _Scope:
         self.has_quorum = working >= needed and not any(effect.is_outage for effect in effects)
 
     def leaves(self, hosts: Collection[str] = (), gateways: Collection[str] = ()) -> bool:
-        """Return whether a quorum works, and these hosts, and the holder among these gateways."""
+        """Return whether a quorum, these hosts and the active one of these gateways are up."""
         has_holder = self._is_failover or self._down.isdisjoint(gateways)
         return self.has_quorum and has_holder and self._down.isdisjoint(hosts)
 
     def carries(self, flow: Flow) -> bool:
-        """Return whether a flow's path works, or can be repaired."""
+        """Return whether a flow can work despite the faults: its hosts and a quorum are up."""
         return self.leaves((flow.source, flow.target), flow.gateways)
 
 
 def _first_end(stage: Stage, successes: Iterable[tuple[float, float | None]]) -> float | None:
-    """Return the earliest end of the operations (start, end) that lie within a stage."""
+    """Return when the first operation finished that ran wholly within a test phase, or None."""
     ends = (ended for begun, ended in successes if begun >= stage.begun and ended is not None)
     return min((ended for ended in ends if ended <= stage.ended), default=None)
 
 
 def _service(history: History, stage: Stage, scope: _Scope) -> Iterator[Expectation]:
-    """Expect a success of each kind of operation that the load tries."""
+    """Expect each kind of operation to succeed once in a test phase, if the faults allow it."""
     # The port closes again only once its last change has reached every host.
     toggled = [log.flow for log in history.flows.values() if log.flow.role is FlowRole.TOGGLED]
-    owes_closing = stage.is_hold and bool(toggled) and all(map(scope.carries, toggled))
-    is_owed = {Op.LOOKUP: scope.has_server, Op.CLOSE: owes_closing}
+    requires_closing = stage.is_hold and bool(toggled) and all(map(scope.carries, toggled))
+    is_required = {Op.LOOKUP: scope.has_server, Op.CLOSE: requires_closing}
     for op in history.run.operations:
-        if is_owed.get(op, scope.has_quorum):
+        if is_required.get(op, scope.has_quorum):
             calls = ((call.begun, call.ended) for call in history.of(op, Outcome.OK))
             yield Expectation(op.value, "", stage.begun, _first_end(stage, calls))
     attempts = (each for each in history.attempts if each.operation != CONVERGENCE)
@@ -88,7 +92,7 @@ def _service(history: History, stage: Stage, scope: _Scope) -> Iterator[Expectat
 
 
 def _convergence(history: History, stage: Stage, scope: _Scope) -> Iterator[Expectation]:
-    """Expect each condition of a recovered lab."""
+    """Expect each health check of the lab to pass after the faults are healed."""
     if not stage.is_hold:
         attempts = (each for each in history.attempts if each.operation == CONVERGENCE)
         yield from _successes(stage, scope, attempts, of_each_subject=True)
@@ -109,15 +113,15 @@ def _successes(
 
 
 def _traffic(history: History, stage: Stage, scope: _Scope) -> Iterator[Expectation]:
-    """Expect each flow to work. This completes moves, double jumps and failovers."""
+    """Expect each flow to deliver packets, which shows that moves and failovers have completed."""
     for name, log in history.flows.items():
         if log.flow.role is FlowRole.DATA and scope.carries(log.flow):
             met_at = log.working_since(stage.due, stage.ended)
             yield Expectation("traffic flows", name, stage.due, met_at)
 
 
-def _rights(history: History, stage: Stage, scope: _Scope) -> Iterator[Expectation]:
-    """Expect each acknowledged change of a right to be in force at the hosts."""
+def _access_changes(history: History, stage: Stage, scope: _Scope) -> Iterator[Expectation]:
+    """Expect the hosts to enforce each acknowledged change of access rules, and each revocation."""
     since = _last_recovery(history, stage)
     openings = [
         call for call in history.of(Op.OPEN, Outcome.OK) if since < (call.ended or inf) <= stage.due
@@ -141,7 +145,7 @@ def _rights(history: History, stage: Stage, scope: _Scope) -> Iterator[Expectati
 def _revoked_peers(
     history: History, stage: Stage, scope: _Scope, since: float
 ) -> Iterator[Expectation]:
-    """Expect each agent's device to be without the hostile peers that are revoked."""
+    """Expect each agent to remove the revoked hostile peers from its WireGuard interface."""
     by_agent = defaultdict[str, list[DeviceDump]](list)
     for dump in history.dumps:
         if since < dump.at and dump.ended <= stage.ended:
@@ -165,7 +169,7 @@ def _revoked_peers(
 
 
 def _last_recovery(history: History, stage: Stage) -> float:
-    """Return the time up to which the recovery before a stage has demanded all changes."""
+    """Return the time up to which changes were verified after the previous faults were healed."""
     earlier = (each for each in history.stages if not each.is_hold and each.due < stage.due)
     return max((each.due for each in earlier), default=-inf)
 
@@ -194,10 +198,10 @@ def _pushes(history: History, stage: Stage, scope: _Scope) -> Iterator[Expectati
 
 
 def _subscribers(history: History, stage: Stage, since: float) -> dict[str, dict[str, float]]:
-    """Return for each EID the clients that have subscribed in this round, and since when.
+    """Return for each EID the clients that have looked it up since a given time, and when.
 
-    A subscription ends with its responder, and simulated clients, unlike agents, do not renew it.
-    So those at a server that the round may restart, or keep from the log, do not count.
+    Lookups at a server that the current faults may restart or cut off are omitted. A subscription
+    ends with its responder, and simulated clients, unlike agents, do not renew it.
     """
     effects = (each for each in history.effects_of(stage.round) if each.roles or each.down)
     touched = {host for effect in effects for host in effect.minority or effect.targets}
@@ -216,14 +220,18 @@ class _Checker(NamedTuple):
 CHECKERS = {
     "service": _Checker(_service, "times that an operation worked under a fault or after it"),
     "traffic": _Checker(_traffic, "times that a flow worked under a fault or after it"),
-    "rights": _Checker(_rights, "changes of a right that reached a host"),
+    "rights": _Checker(_access_changes, "changes of a right that reached a host"),
     "pushes": _Checker(_pushes, "changes of a mapping that reached a subscriber"),
     "convergence": _Checker(_convergence, "conditions of a recovery"),
 }
 
 
 def expectations(history: History, stage: Stage, *checkers: str) -> list[Expectation]:
-    """Return the effects that are owed in a stage, by default those of all checkers."""
+    """Return the events that must occur in a test phase, each with its time if it has occurred.
+
+    A phase (``Stage``) is the time under faults, or the recovery. ``checkers`` selects liveness
+    checks by name; the default is all.
+    """
     scope = _Scope(history, stage)
     return [
         expectation
@@ -233,14 +241,14 @@ def expectations(history: History, stage: Stage, *checkers: str) -> list[Expecta
 
 
 def describe(expectation: Expectation) -> str:
-    """Name an effect that has not come."""
+    """Describe an expected event that has not occurred, for an error message."""
     subject = f" ({expectation.subject})" if expectation.subject else ""
     detail = f": {expectation.detail}" if expectation.detail else ""
     return f"{expectation.operation}{subject}{detail}"
 
 
 def check(history: History) -> Iterator[Result]:
-    """Yield the result of each of ``CHECKERS``, over all stages."""
+    """Yield the result of each liveness check: whether all events that it expects have occurred."""
     for name, checker in CHECKERS.items():
         met = set()
         violations = []

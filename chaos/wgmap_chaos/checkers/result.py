@@ -15,7 +15,7 @@ class Verdict(StrEnum):
 
 
 class Violation(NamedTuple):
-    """A breach of a promise. Its time, if it has one, tells its round."""
+    """A violated guarantee, with a description and, if known, the time at which it occurred."""
 
     text: str
     at: float | None = None
@@ -38,19 +38,22 @@ class Result:
 
     @property
     def held(self) -> bool:
-        """Whether the promise was tested enough, and held."""
+        """Whether the checker saw enough cases, and found no violation."""
         return self.word is Verdict.HELD
 
     @property
     def word(self) -> Verdict:
-        """The verdict."""
+        """The checker's verdict: held, broken or not judged."""
         if self.violations:
             return Verdict.BROKEN
         return Verdict.HELD if self.checked >= self.minimum else Verdict.NOT_JUDGED
 
 
 def verdict_of(results: Iterable[Result]) -> Verdict:
-    """Return the verdict of a run. A violation counts even if the run did too little work."""
+    """Return a run's verdict: held, broken or not judged.
+
+    Any violation makes it broken, even if the checkers saw too few cases.
+    """
     words = {result.word for result in results}
     if Verdict.BROKEN in words:
         return Verdict.BROKEN

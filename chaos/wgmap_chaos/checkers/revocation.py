@@ -6,7 +6,7 @@ from wgmap_chaos.history.records import Op, Outcome
 
 
 def check(history: History) -> Result:
-    """Check the lookups of revoked peers, and their registrations."""
+    """Check that no server confirms a revoked peer's key or accepts its registration."""
     acknowledged = {
         call.key: call.ended for call in history.of(Op.REVOKE, Outcome.OK) if call.ended is not None
     }

@@ -1,4 +1,4 @@
-"""Answers are as fresh as they claim, and no server returns to an older mapping (``freshness``)."""
+"""Checks that answers are within the staleness bound, and never go back to an older mapping."""
 
 from collections import defaultdict
 from math import inf
@@ -10,7 +10,7 @@ from wgmap_chaos.history.records import Call, Op, Outcome
 
 
 def check(history: History) -> Result:
-    """Check each EID."""
+    """Check the answers about each EID against the staleness bound."""
     cuts = [
         freshness.Cut(frozenset(fault.effect.minority), fault.effective, healing)
         for fault in history.faults
@@ -53,7 +53,7 @@ def check(history: History) -> Result:
 
 
 def _revocations(history: History) -> dict[str, float]:
-    """Return when each peer's revocation was requested; another checker covers later answers."""
+    """Return the time at which each peer's revocation was first requested, by peer name."""
     return {call.key: call.begun for call in reversed(history.of(Op.REVOKE))}
 
 

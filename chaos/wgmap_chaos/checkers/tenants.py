@@ -9,7 +9,10 @@ from wgmap_chaos.history.records import Op, Outcome
 
 
 def check(history: History) -> Result:
-    """Check all calls. A trespass counts only if the EID's own tenant has had an answer."""
+    """Check that no server showed a client the key of another tenant's client.
+
+    The result counts the cross-tenant lookups for EIDs that do resolve in their own tenant.
+    """
     visible = {call.key for call in history.of(Op.LOOKUP, Outcome.OK) if call.result}
     checked = sum(call.key in visible for call in history.of(Op.TRESPASS))
     violations = tuple(

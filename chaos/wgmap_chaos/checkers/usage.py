@@ -1,4 +1,4 @@
-"""A tenant's totals never fall, and in the end they have each packet through the exit once."""
+"""Checks that usage counters never decrease, and count each packet through the exit node once."""
 
 from collections.abc import Iterator
 from itertools import pairwise
@@ -10,7 +10,7 @@ SPARE_BYTES = 1000  # for the pings before the flows, and ICMP errors after them
 
 
 def check(history: History) -> Result:
-    """Check all readings, and compare the last one with the flows."""
+    """Check that a tenant's byte counters never decrease, and finally match the traffic sent."""
     if not (history.usages and history.finals):  # Only a whole run ends with the final reports.
         return Result("usage", 0, "readings", tuple(_falls(history)))
     flows = history.flows.values()

@@ -1,7 +1,7 @@
 """The lab that ``make demo KEEP=1`` leaves running: an ISP with a phone and two customers.
 
-It is a new lab, because the demo's own ends with a thief in it. It is also unsigned, so that the
-web UI can invite hosts and add devices. docs/quickstart.md goes on from here.
+It is a new lab, because the demo's own ends up compromised. It is also unsigned, so that the
+web UI can invite hosts and add devices. docs/start/quickstart.md goes on from here.
 """
 
 from collections.abc import Iterable, Mapping
@@ -42,7 +42,7 @@ Five commands to try:
   sudo .venv/bin/wgmap-chaos lab exec d1 ping -c 3 a2.wgmap
   sudo .venv/bin/wgmap-chaos lab exec a1 wgmap-agent status
 
-docs/quickstart.md goes on from here. To end the lab: make lab-down"""
+docs/start/quickstart.md goes on from here. To end the lab: make lab-down"""
 
 
 def start(directory: Path, engine: Engine) -> str:
@@ -72,7 +72,7 @@ def start(directory: Path, engine: Engine) -> str:
 
 
 def join_customers(lab: Lab, pools: Mapping[str, str]) -> None:
-    """Add the tenants with these pools, and let CUSTOMERS join on bare hosts. Raises LabError."""
+    """Add tenants with these address pools, and enrol the hosts in CUSTOMERS. Raises LabError."""
     for tenant, pool in pools.items():
         lab.wgmap("tenant", "add", tenant, f"--pool={pool}", f"--description={COMPANIES[tenant]}")
     for host, (tenant, name, tags) in zip(lab.file.hosts, CUSTOMERS, strict=False):

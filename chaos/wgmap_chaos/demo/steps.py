@@ -44,7 +44,7 @@ class Demo:
     """
 
     def __init__(self, lab: Lab, report: Callable[[str], None]) -> None:
-        """``report`` prints one line."""
+        """Prepare the demo in a running lab; ``report`` is called to print each line of output."""
         self._lab = lab
         self._report = report
         self._agents = lab.file.agents
@@ -56,7 +56,7 @@ class Demo:
     async def run(self) -> None:
         """Run every step; one that raises an error counts as failed."""
         await self._step(
-            f"From a name to a stranger's first reply, at {NAME_DELAY_MS} ms one way",
+            f"From a name to a new peer's first reply, at {NAME_DELAY_MS} ms one way",
             partial(asyncio.to_thread, self._meet_by_name),
         )
         await self._step("First contacts of a1, one packet each", self._meet_all)
@@ -70,7 +70,7 @@ class Demo:
             await self._step("Both ends of a tunnel move at the same moment", self._move_both)
         await self._step("A phone with stock WireGuard joins through a gateway", self._add_device)
         await self._step("A change of the access rules cuts an open connection", self._cut)
-        await self._step("A thief with root on a map server poses as a2", self._steal_server)
+        await self._step("An attacker with root on a map server poses as a2", self._steal_server)
 
     def check(self, text: str, *, held: bool) -> None:
         """Print one measurement with its verdict, and remember a failure."""
@@ -79,7 +79,7 @@ class Demo:
             self.failures.append(text)
 
     def passed(self, text: str) -> None:
-        """Print an effect that was awaited, and has come."""
+        """Print a step's result as passed, after its awaited effect has occurred."""
         self.check(text, held=True)
 
     async def _step(self, title: str, step: Callable[[], Awaitable[None]]) -> None:
@@ -93,9 +93,12 @@ class Demo:
             self.check(f"{title}: {error}", held=False)
 
     def _meet_by_name(self) -> None:
-        """Compare the contacts of a1 with DNS and WireGuard by hand, and leave no tunnel behind."""
+        """Time a1's first DNS query and ping to each peer, and compare with a static setup.
+
+        The baseline is dnsmasq and hand-configured WireGuard. The tunnels are removed afterwards.
+        """
         lab = self._lab
-        source, *strangers = self._agents
+        source, *new_peers = self._agents
         by_hand_ms = []
         wgmap_ms = []
         with ExitStack() as stack:
@@ -105,27 +108,27 @@ class Demo:
             tunnel = stack.enter_context(closing(TunnelByHand(lab)))
             names = NamesByHand(lab, tunnel)
             lab.settle()  # To an agent, the new interface is a change of its addresses.
-            for target in strangers:
+            for target in new_peers:
                 tunnel.reset()
                 by_hand_ms.append(
-                    _until_reply_ms(partial(by_name.by_hand_ms, names, source, strangers[0]))
+                    _until_reply_ms(partial(by_name.by_hand_ms, names, source, new_peers[0]))
                 )
                 wgmap_ms.append(_until_reply_ms(partial(by_name.through_wgmap_ms, source, target)))
             lab.settle()
-            for target in strangers:
+            for target in new_peers:
                 lab.forget(source, target)
         lab.settle()
         self.passed(
             f"dnsmasq and WireGuard configured by hand: {median(by_hand_ms):.1f} ms"
-            f" (median of {len(strangers)})"
+            f" (median of {len(new_peers)})"
         )
         ratio = median(wgmap_ms) / median(by_hand_ms)
         self.passed(f"wgmap: {median(wgmap_ms):.1f} ms, {ratio:.2f} times as long")
 
     async def _meet_all(self) -> None:
-        """Ping each unknown peer in one address family, and then in the other."""
-        source, *strangers = self._agents
-        for turn, target in enumerate(strangers):
+        """Ping each other agent from a1, first without a tunnel, then in the other IP version."""
+        source, *new_peers = self._agents
+        for turn, target in enumerate(new_peers):
             first_eid = target.eids[turn % 2]
             other_eid = target.eids[1 - turn % 2]
             await self._ping(source, target, first_eid, "no tunnel yet", first=True)
@@ -135,7 +138,7 @@ class Demo:
     async def _ping(
         self, source: AgentEntry, target: AgentEntry, eid: IPAddress, remark: str, *, first: bool
     ) -> None:
-        """Send a single packet. Its loss is a wrong result, because an agent must hold it."""
+        """Send one ping. Its loss fails the step, because agents must queue first packets."""
         sent = now()
         reply_ms = await asyncio.to_thread(self._lab.ping, source, target, eid, STUCK_S)
         if first:
@@ -168,7 +171,7 @@ class Demo:
             )
 
     async def _kill_leader(self) -> None:
-        """Check that the flow loses nothing, and that new pairs meet even during the election."""
+        """Kill the leader; check for no loss, and that tunnels come up during the election."""
         lab = self._lab
         old_leader = await lab.wait_for_leader()
         a2, a3, a4 = self._agents[1:4]
@@ -199,7 +202,7 @@ class Demo:
         await self._check_flow()
 
     async def _kill_etcd_leader(self) -> None:
-        """Check that the servers take changes again, and that the flow loses nothing."""
+        """Kill etcd's leader; check that servers accept changes again, and no packet is lost."""
         lab = self._lab
         leader = await asyncio.to_thread(lab.etcd.leader)
         killed_at = self.timeline.mark(f"{leader.name} killed")
@@ -218,7 +221,7 @@ class Demo:
         self.check(f"established flow a1-a2 over {sent} packets: {lost} lost", held=lost == 0)
 
     async def _move_both(self) -> None:
-        """Change all underlay addresses of both ends; the flow must resume by itself."""
+        """Change the underlay addresses of a1 and a2 at once, and wait until their flow resumes."""
         record = self._flow.record
         first = len(record.sent)
         self.timeline.mark("a1 and a2 move")
@@ -235,7 +238,7 @@ class Demo:
         )
 
     async def _add_device(self) -> None:
-        """Connect a device with the printed file, and unplug the gateway under it."""
+        """Connect a device with its generated wg-quick file, and unplug its active gateway."""
         lab = self._lab
         device = await asyncio.to_thread(lab.add_device)
         name = f"{self._agents[0].name}.{DOMAIN}"
@@ -259,7 +262,7 @@ class Demo:
         )
 
     async def _cut(self) -> None:
-        """Open two connections under a rule, and take the port of one out of the rule."""
+        """Open two TCP connections under an access rule, and remove one port from the rule."""
         lab = self._lab
         web, db = self._agents[:2]
         for agent, tag in ((web, "web"), (db, "db")):
@@ -299,7 +302,10 @@ class Demo:
         await asyncio.to_thread(self._lab.settle)
 
     async def _steal_server(self) -> None:
-        """Give a2's addresses to the thief's host. Only a host that trusts the servers follows."""
+        """Act as a compromised map server that maps a2's addresses to an attacker's host.
+
+        Checks that this deceives a host that trusts the servers, but none that checks certificates.
+        """
         lab = self._lab
         web, db = self._agents[:2]
         impostor, unsigned = lab.file.hosts
@@ -307,24 +313,24 @@ class Demo:
         await lab.change("DELETE", "/v1/policy")  # The policy is not signed.
         await asyncio.to_thread(thief.add_unsigned, lab, unsigned)
         await asyncio.to_thread(thief.impersonate, lab, db, impostor)
-        self._report(f"  The thief deletes the policy, and maps {address} to a host of its own.")
+        self._report(f"  The attacker deletes the policy, and maps {address} to its own host.")
         async with Flow(unsigned.netns, impostor.netns, address) as flow:
             await until_true(lambda: len(flow.record.echoed) >= thief.PACKETS, "stolen packets")
         self.check(
-            f"{unsigned.name} joined without a signature, and trusts the servers: the thief reads"
+            f"{unsigned.name} joined without a signature and trusts the servers: the attacker reads"
             f" {len(flow.record.echoed)} of its {len(flow.record.sent)} packets for {db.name}",
             held=bool(flow.record.echoed),
         )
         record = await thief.send_until_rejected(lab, web, Flow(web.netns, impostor.netns, address))
         self.check(
-            f"{web.name} joined with a signed invitation, and rejects the record: the thief reads"
+            f"{web.name} joined with a signed invitation and rejects the record: the attacker reads"
             f" {len(record.echoed)} of its {len(record.sent)} packets",
             held=not record.echoed,
         )
 
 
 def _until_reply_ms(attempt: Callable[[], float | None]) -> float:
-    """Repeat a query and a ping as an application would, and return the time of all attempts."""
+    """Retry a DNS query and a ping until a reply comes, and return the total time in ms."""
     starts = []
 
     def timed_attempt() -> float | None:
@@ -342,7 +348,7 @@ async def _next_echo(record: FlowRecord, event: str) -> None:
 
 
 async def _probe(connection: Connection, delivered: list[float]) -> None:
-    """Send byte after byte while they arrive, and append the time at which each was sent."""
+    """Send single bytes over a TCP connection until one is lost, and record their send times."""
     sent_at = now()
     while await connection.delivers(STUCK_S):
         delivered.append(sent_at)

@@ -1,4 +1,4 @@
-"""The demo's measurements over time, and their picture."""
+"""The demo's measurements over time, and their plot."""
 
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -29,13 +29,13 @@ class Timeline:
     events: list[tuple[float, str]] = field(default_factory=list)
 
     def mark(self, event: str) -> float:
-        """Note that an event happens now, and return the time."""
+        """Record an event at the current time for the plot, and return that time."""
         at = now()
         self.events.append((at, event))
         return at
 
     def draw(self, path: Path) -> None:
-        """Write the picture as a PNG file."""
+        """Write the plot of the timeline as a PNG file."""
         from matplotlib.figure import Figure  # noqa: PLC0415  # slow, and only needed to draw
 
         figure = Figure(figsize=(12, 5), layout="constrained")

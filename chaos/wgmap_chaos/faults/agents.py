@@ -44,21 +44,21 @@ YEAR_S = 365 * 86_400.0
 
 @asynccontextmanager
 async def move(lab: Lab, name: str) -> AsyncIterator[Effect]:
-    """Give an agent other underlay addresses."""
+    """Change an agent's underlay addresses, as when its host roams."""
     await lab.movers[name].move()
     yield Effect((name,), data=True)
 
 
 @asynccontextmanager
 async def double_jump(lab: Lab, names: Sequence[str]) -> AsyncIterator[Effect]:
-    """Move several agents at the same moment."""
+    """Change the underlay addresses of several agents at the same moment."""
     await asyncio.gather(*(lab.movers[name].move() for name in names))
     yield Effect(tuple(names), data=True)
 
 
 @asynccontextmanager
 async def rotate_key(lab: Lab, name: str) -> AsyncIterator[Effect]:
-    """Replace an agent's data key. ``SUITE=rotations`` counts the packets that this costs."""
+    """Rotate an agent's data key, and wait until the agent uses the new one."""
     agent = lab.agent(name)
     await asyncio.to_thread(request, agent.socket, {"op": "rotate"})
     await until_true(lambda: not (agent.state_dir / NEXT_KEY).exists(), f"{name} uses its new key")
@@ -168,7 +168,10 @@ def _update_server_keys(lab: Lab, agent: AgentEntry) -> None:
 
 @asynccontextmanager
 async def route_own_network(lab: Lab, names: Sequence[str]) -> AsyncIterator[Effect]:
-    """Let the second agent announce a LAN that the first has in ``underlay.local_networks``."""
+    """Let one agent announce another agent's local LAN, and verify that this hijacks no route.
+
+    The first agent has the LAN in ``underlay.local_networks``, and the second announces it.
+    """
     host, router = map(lab.agent, names)
     ip = ["ip", "-n", host.netns]
     host_config = host.config.read_text()

@@ -55,7 +55,7 @@ async def _drop(
 
 
 async def dropped(netns: str, table: str) -> dict[str, int]:
-    """Return the number of dropped packets by the other host's name; {} without a cut."""
+    """Return the number of dropped packets for each blocked host; {} if none is blocked."""
     with suppress(LabError):
         ruleset = json.loads(await nft(netns, "-j", "list", "table", FAMILY, table))
         counts: dict[str, int] = {}

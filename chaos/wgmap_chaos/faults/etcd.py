@@ -1,4 +1,4 @@
-"""Faults of etcd, and of the servers' way to it.
+"""Faults of etcd, and of the servers' connections to it.
 
 An etcd that was restored or emptied is not among them: only an operator can heal that.
 
@@ -50,7 +50,7 @@ async def frozen(_lab: Lab, members: Sequence[Member]) -> AsyncIterator[Effect]:
 
 @asynccontextmanager
 async def compacted_behind(lab: Lab, name: str) -> AsyncIterator[Effect]:
-    """Pause a server, and discard changes that it has not seen, so that it must list again."""
+    """Pause a server and compact etcd past its revision, so that it must list all keys again."""
     etcd = lab.etcd
 
     async def revision() -> int:
@@ -73,7 +73,7 @@ async def compacted_behind(lab: Lab, name: str) -> AsyncIterator[Effect]:
 
 @asynccontextmanager
 async def quota_reached(lab: Lab, members: Sequence[Member]) -> AsyncIterator[Effect]:
-    """Restart members with a quota that they exceed; their alarm makes all refuse writes."""
+    """Restart etcd members with a tiny storage quota, so that etcd refuses all writes."""
     etcd = lab.etcd
     etcd.extra_flags += (TINY_QUOTA,)
     await _kill(members)
@@ -108,7 +108,7 @@ def cut_off(lab: Lab, name: str) -> AbstractAsyncContextManager[Effect]:
 
 
 def unanswered(lab: Lab, name: str) -> AbstractAsyncContextManager[Effect]:
-    """Drop etcd's packets to a server, so that it never hears of a commit that it caused."""
+    """Drop etcd's packets to a server, so that its writes commit without acknowledgement."""
     return networks.cut(lab, {(ETCD_HOST, name)}, down=[name], is_minority=True)
 
 

@@ -25,7 +25,7 @@ Inject: TypeAlias = Callable[[Lab, Random], AbstractAsyncContextManager[Effect]]
 
 @dataclass(frozen=True, slots=True)
 class FaultType:
-    """An entry of the catalogue. Two faults of the same ``area`` never run at the same time."""
+    """A kind of fault that a chaos run can inject. Two of the same ``area`` never run together."""
 
     name: str
     area: str  # the part of the lab that it disturbs, such as "servers" or "underlay"
@@ -42,13 +42,13 @@ class FaultType:
     missing: Callable[[], str] = str  # names a feature that the machine lacks, or returns ""
 
     def excludes(self, other: "FaultType") -> bool:
-        """Return whether the two faults share an area."""
+        """Return whether two faults disturb the same area, and so cannot run together."""
         areas = {self.area, self.also} - {""}
         return bool(areas & {other.area, other.also})
 
 
 def only_on(engine: Engine, *kinds: FaultType) -> tuple[FaultType, ...]:
-    """Declare that these faults exist on one engine only."""
+    """Restrict these fault types to one log engine: embedded Raft or etcd."""
     return tuple(replace(kind, engines=(engine,)) for kind in kinds)
 
 
@@ -56,7 +56,7 @@ def against(
     choose: Callable[[Lab, Random], Awaitable[VictimT]],
     action: Callable[[Lab, VictimT], AbstractAsyncContextManager[Effect]],
 ) -> Inject:
-    """Combine a choice of victim with an action."""
+    """Build a fault's injector from a function that chooses the victim and an action on it."""
 
     @asynccontextmanager
     async def inject(lab: Lab, rng: Random) -> AsyncIterator[Effect]:

@@ -95,7 +95,10 @@ def _acks(pair: Pair) -> tuple[Loss, ...]:
 
 
 def _handshakes(pair: Pair, message_type: int, length: int) -> tuple[Loss, ...]:
-    """Drop at both ends, because the lower key initiates, whichever agent asked."""
+    """Return packet filter rules that drop one type of WireGuard handshake message at two agents.
+
+    Both agents need a rule, because whichever has the lower key initiates.
+    """
     match = (
         f"meta l4proto udp udp dport {DATA_PORT} udp length {length + _UDP_HEADER_BYTES}"
         f" @th,64,32 0x{message_type:02x}000000"  # the type, then three reserved bytes

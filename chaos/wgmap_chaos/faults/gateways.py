@@ -31,13 +31,13 @@ async def owner_and_standby(lab: Lab, rng: Random) -> tuple[str, str]:
 
 
 async def last_device(lab: Lab, _rng: Random) -> StockDevice:
-    """Choose the device whose flows have a witness."""
+    """Choose the lab's last device as the victim of a revocation."""
     return lab.devices[-1]
 
 
 @asynccontextmanager
 async def failover(failure: Failure, lab: Lab, members: tuple[str, str]) -> AsyncIterator[Effect]:
-    """Let the first member fail, and move the address to the second, where it stays."""
+    """Fail one gateway of a group, and move the floating address to another, where it stays."""
     owner, standby = members
     async with failure(lab, owner) as effect:
         await asyncio.to_thread(lab.floating.move, standby)
@@ -46,7 +46,7 @@ async def failover(failure: Failure, lab: Lab, members: tuple[str, str]) -> Asyn
 
 @asynccontextmanager
 async def unharmed(_lab: Lab, name: str) -> AsyncIterator[Effect]:
-    """Do nothing to a member, as when an operator moves the address."""
+    """Do nothing to a gateway: the no-op fault for a planned failover."""
     yield Effect((name,))
 
 
@@ -64,7 +64,7 @@ async def unplugged(lab: Lab, name: str) -> AsyncIterator[Effect]:
 
 @asynccontextmanager
 async def split_brain(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
-    """Give a second member the address too. Afterwards either of the two keeps it."""
+    """Give a group's floating address to two gateways at once; afterwards only one keeps it."""
     members = await owner_and_standby(lab, rng)
     await asyncio.to_thread(lab.floating.add, members[1])
     try:
@@ -75,7 +75,7 @@ async def split_brain(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
 
 @asynccontextmanager
 async def flood(lab: Lab, _rng: Random) -> AsyncIterator[Effect]:
-    """Send the costliest false initiations from random sources. No flow may lose a packet."""
+    """Flood the gateway with the costliest forged initiations; no flow may lose a packet."""
     kind = initiations.Kind.UNKNOWN_KEY
     async with initiations.flood(lab.group, kind, FLOOD_PER_S) as report:
         yield Effect(lab.group.members)
@@ -84,7 +84,7 @@ async def flood(lab: Lab, _rng: Random) -> AsyncIterator[Effect]:
 
 @asynccontextmanager
 async def revoked(lab: Lab, device: StockDevice) -> AsyncIterator[Effect]:
-    """Revoke a device, which keeps trying. Afterwards enrol it with a new key and its addresses."""
+    """Revoke a device that keeps sending. Afterwards enrol it with a new key and its addresses."""
     await lab.change("POST", f"/v1/peers/{device.name}/revoke")
     yield Effect((device.name,), revokes_device=True, data=True, down=(device.name,))
     options = [f"--prefix={address}/{address.max_prefixlen}" for address in device.addresses]

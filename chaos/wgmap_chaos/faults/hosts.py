@@ -54,9 +54,9 @@ _SHOW_STATE = (
 
 @asynccontextmanager
 async def meddled(lab: Lab, name: str, scripts: Sequence[str]) -> AsyncIterator[Effect]:
-    """Run scripts that undo an agent's configuration of its host.
+    """Run scripts that damage an agent's network setup; afterwards wait until it has repaired it.
 
-    The agent is paused meanwhile, because it would repair the damage before we could verify it.
+    The agent is paused during the scripts, or it would repair the damage before we could verify it.
     """
     agent = lab.agent(name)
     before = await _run_script(agent, _SHOW_STATE)
@@ -78,7 +78,7 @@ async def meddled(lab: Lab, name: str, scripts: Sequence[str]) -> AsyncIterator[
 
 
 def remove_rules(lab: Lab, name: str) -> AbstractAsyncContextManager[Effect]:
-    """Remove an agent's policy rules, as a network manager does with rules that are not its own."""
+    """Remove an agent's policy routing rules, as a network manager does with foreign rules."""
     return meddled(lab, name, [_REMOVE_RULES])
 
 
@@ -200,7 +200,7 @@ async def move_server(lab: Lab, name: str) -> AsyncIterator[Effect]:
 
 @asynccontextmanager
 async def renumber_server(lab: Lab, name: str) -> AsyncIterator[Effect]:
-    """Give a server another underlay address during the block, and write it into its file."""
+    """Give a server another underlay address during the block, also in its configuration file."""
     server = lab.server(name)
     try:
         await _renumber(server, server.underlay, SPARE_ADDRESS)
@@ -227,11 +227,11 @@ async def _replace_address(server: ServerEntry, old: IPAddress, new: IPAddress) 
 async def _wait_until_known(
     lab: Lab, server: ServerEntry, address: IPAddress, *, is_given: bool = False
 ) -> None:
-    """Wait until the cluster knows a server at an address; raises LabError.
+    """Wait until the cluster lists a server at this underlay address; raises LabError.
 
-    With ``is_given``, it must be the server's first endpoint, and not merely observed. Otherwise
-    the wait also ends if the server's mesh uses IPv6, as it may after an outage: the other servers
-    cannot observe an IPv4 address there.
+    With ``is_given``, it must be the server's first configured endpoint, and not merely observed by
+    the others. Otherwise the wait also ends if the tunnels between the servers use IPv6, as they
+    may after an outage, because no IPv4 address can be observed then.
     """
 
     async def is_known() -> bool:

@@ -15,7 +15,7 @@ from wgmap_chaos.lab.observation import SERVER_ROLES
 from wgmap_chaos.lab.topology import Engine
 from wgmap_chaos.lab.waiting import until
 from wgmap_cluster.log.raft.directory import SNAPSHOT_NAME, WAL_NAME
-from wgmap_cluster.state_dir import CONTROL_KEY, load_key
+from wgmap_cluster.runtime.state_dir import CONTROL_KEY, load_key
 
 
 @asynccontextmanager

@@ -35,7 +35,7 @@ class Group:
             raise LabError(f"{self._path}: {error}") from error
 
     def refused(self) -> int:
-        """Return how often the limit was hit; raises OSError."""
+        """Return how often the cgroup's memory limit was hit; raises OSError."""
         return int(self._read("memory.failcnt"))
 
     async def end(self) -> None:

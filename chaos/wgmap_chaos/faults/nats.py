@@ -116,10 +116,11 @@ def _is_behind(agent: Agent, router: Router) -> bool:
 
 
 async def reboot(router: Router, *changes: str) -> None:
-    """Take a NAT's port down, flush its connections, and bring it up. Raises WgmapError."""
+    """Take a NAT's uplink down, flush its conntrack table, and bring it up. Raises WgmapError."""
     port = f"dev {router.port.host}"
     await _ip(router.netns, f"link set {port} down")
-    # The port takes only translated connections with it, and none between the NAT's own hosts.
+    # Taking the port down flushes only translated connections, not those between the NAT's own
+    # hosts.
     with Namespace(router.netns).entered():
         conntrack.flush()
     lines = [*(f"{change} {port}" for change in changes), f"link set {port} up"]

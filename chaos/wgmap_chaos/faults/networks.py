@@ -97,7 +97,7 @@ def ring(lab: Lab, order: Sequence[str]) -> AbstractAsyncContextManager[Effect]:
 
 
 def bridged(lab: Lab, order: Sequence[str]) -> AbstractAsyncContextManager[Effect]:
-    """Split the servers into two halves that only the first of ``order`` can both reach."""
+    """Partition the servers into two halves; only the first server of ``order`` reaches both."""
     return cut(lab, shapes.bridge(order), down=order[1 : (len(order) + 1) // 2])
 
 
@@ -148,7 +148,10 @@ async def slowed(lab: Lab, name: str, extra_ms: float = SLOW_MS) -> AsyncIterato
 async def degraded(
     lab: Lab, quality: Quality, took_effect: Callable[[Counters], bool]
 ) -> AsyncIterator[Effect]:
-    """Degrade the whole underlay; ``took_effect`` judges that by the relay's counters."""
+    """Add delay, loss, duplication or jitter to the whole underlay during the block.
+
+    ``took_effect`` tells from the network emulator's counters that frames have been affected.
+    """
 
     async def is_degraded() -> bool:
         return took_effect(await asyncio.to_thread(commands.relayed, lab.directory))

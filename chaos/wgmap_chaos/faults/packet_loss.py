@@ -26,7 +26,7 @@ _MODULUS = 1 << 30  # numgen wraps around here, which no test reaches
 
 @dataclass(frozen=True, slots=True)
 class Loss:
-    """Drop the first ``count`` packets that arrive and match an nft expression, or one of some."""
+    """A rule that drops the first ``count`` incoming packets that match its nft expressions."""
 
     netns: str
     interface: str
@@ -35,30 +35,30 @@ class Loss:
 
 
 class Losses:
-    """The counters of active losses."""
+    """The nftables counters of the installed drop rules."""
 
     def __init__(self, losses: Sequence[Loss]) -> None:
         self._losses = tuple(losses)
 
     def lost(self) -> list[int]:
-        """Return how many packets each loss has dropped so far; raises LabError."""
+        """Return how many packets each drop rule has dropped so far; raises LabError."""
         return [_count(loss) for loss in self._losses]
 
     def complete(self) -> bool:
-        """Return whether every loss has dropped its full count; raises LabError."""
+        """Return whether every drop rule has dropped its full count; raises LabError."""
         return self.lost() == [loss.count for loss in self._losses]
 
     def any(self) -> bool:
-        """Return whether at least one loss has dropped its full count; raises LabError."""
+        """Return whether at least one drop rule has dropped its full count; raises LabError."""
         counts = (loss.count for loss in self._losses)
         return any(lost == count for lost, count in zip(self.lost(), counts, strict=True))
 
 
 def match_lisp(message_type: int, *words: tuple[int, int]) -> tuple[str, ...]:
-    """Return the nft expressions for LISP messages that arrive whole or in parts.
+    """Return the nft expressions that match a type of LISP message, whole or fragmented.
 
-    ``words`` have 32 bits each: their offset in the message, in bits, and their value. A message in
-    parts is lost with its first part, which has the index 0 at byte 18.
+    ``words`` are 32-bit values that it must contain, as (offset in bits, value). Of a fragmented
+    message only the first fragment is matched, which has the index 0 at byte 18.
     """
     first_part = f"@th,64,16 0x{parts.MESSAGE.hex()} @th,208,16 0"
     matches = []
@@ -69,13 +69,16 @@ def match_lisp(message_type: int, *words: tuple[int, int]) -> tuple[str, ...]:
 
 
 def notifications(agent: AgentEntry) -> list[Loss]:
-    """Return the losses of all notifications to an agent."""
+    """Return the rules that drop all notifications to an agent."""
     return [Loss(agent.netns, agent.control_interface, match_lisp(MAP_NOTIFY), ALL_PACKETS)]
 
 
 @contextmanager
 def losing(*losses: Loss) -> Iterator[Losses]:
-    """Apply losses during the block; only an interface's first is counted. Raises LabError."""
+    """Install nftables rules that drop packets during the block, and yield their counters.
+
+    Only the first rule of each interface is counted. Raises LabError.
+    """
     installed: list[Loss] = []
     try:
         for loss in losses:

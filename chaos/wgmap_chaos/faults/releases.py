@@ -24,8 +24,9 @@ _VERSION = re.compile(r'^__version__ = ".*"$', re.MULTILINE)
 
 
 def make_other(directory: Path, reference: str = "") -> Path:
-    """Write the other release: a git commit, or by default a copy with other rules.
+    """Build a second wgmap release for upgrade tests, and return its directory.
 
+    It is a git commit, or else a copy of this code that is patched to write different state rows.
     Its version becomes ``OTHER``. Raises ConfigError if there is no such commit.
     """
     directory.mkdir()

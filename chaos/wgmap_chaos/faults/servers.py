@@ -30,7 +30,7 @@ async def killed(lab: Lab, names: Sequence[str]) -> AsyncIterator[Effect]:
 
 
 def one_killed(lab: Lab, name: str) -> AbstractAsyncContextManager[Effect]:
-    """Like ``killed``, for one server."""
+    """Kill all processes of one server with SIGKILL, and start it again afterwards."""
     return killed(lab, [name])
 
 
@@ -72,7 +72,8 @@ async def rebooted(lab: Lab, name: str) -> AsyncIterator[Effect]:
 async def rolled_back(lab: Lab, name: str) -> AsyncIterator[Effect]:
     """Restore a server's disk from a snapshot, so that its log lacks entries that it confirmed.
 
-    It boots only when the others have a leader without it, as docs/servers.md tells operators.
+    It boots only when the others have a leader without it, as docs/operate/servers.md
+    tells operators.
     """
     directory = lab.server(name).state_dir
     with tempfile.TemporaryDirectory(prefix="wgmap-snapshot-") as snapshot:
@@ -122,7 +123,7 @@ async def terminate(lab: Lab, name: str) -> None:
 
 
 async def wait_for_new_entries(lab: Lab, name: str) -> None:
-    """Wait until a server has applied entries that no log holds yet."""
+    """Wait until a server has applied log entries that did not exist before this call."""
 
     async def applied_index(server: str) -> int:
         view = await lab.get(server, "/v1/digest")

@@ -7,7 +7,7 @@ Cuts: TypeAlias = set[tuple[str, str]]  # (sender, receiver): packets are droppe
 
 
 def pairs(nodes: Collection[str]) -> Cuts:
-    """Block every link."""
+    """Return all (sender, receiver) pairs of these nodes: a partition that isolates each node."""
     return {(sender, receiver) for sender in nodes for receiver in nodes if sender != receiver}
 
 

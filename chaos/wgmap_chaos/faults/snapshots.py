@@ -1,4 +1,4 @@
-"""A server that stays away until it needs a snapshot of Raft (Raft paper, section 7)."""
+"""A server that is down until it needs a Raft snapshot to catch up (Raft paper, section 7)."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -38,7 +38,7 @@ async def left_behind(lab: Lab, name: str) -> AsyncIterator[Effect]:
         retained = SNAPSHOT_ENTRIES // 10
         target: int = view["applied_index"] + servers.UNAPPLIED_MARGIN + retained
         yield effect
-        # The load decides how long this takes, so the limit applies to each few entries.
+        # The write load decides how long this takes, so the timeout applies to every few entries.
         for _ in range(2 * SNAPSHOT_ENTRIES // servers.UNAPPLIED_MARGIN):
             if await oldest_snapshot() < target:
                 await servers.wait_for_new_entries(lab, others[0])

@@ -1,6 +1,6 @@
-"""A rolling upgrade to a release that decides differently, with a crash, and its rollback.
+"""A rolling upgrade to a release that writes different rows, with a crash and a rollback.
 
-Each release has to read what the other has decided. If it came to another state, the checker
+Each release has to apply the log entries of the other. If it reached a different state, the checker
 ``agreement`` would see two digests for one index.
 """
 

@@ -1,4 +1,4 @@
-"""Choices of a fault's victims, by name. All have the signature that ``fault.against`` takes."""
+"""Functions that choose the servers or agents that a fault hits, for ``fault.against``."""
 
 from random import Random
 

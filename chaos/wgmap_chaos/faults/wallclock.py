@@ -33,12 +33,12 @@ class WallClock:
 
 
 def of(paths: Paths, name: str) -> WallClock:
-    """Return the clock of a host."""
+    """Return the adjustable wall clock of a lab host."""
     return WallClock(paths.directory / "config" / f"{name}.clock")
 
 
 def build(directory: Path) -> Path:
-    """Compile the library; raises LabError."""
+    """Compile the preload library that shifts the wall clock; raises LabError."""
     library = directory / "wallclock.so"
     options = ["-O2", "-Wall", "-Werror", "-shared", "-fPIC"]
     shell.run(["gcc", *options, "-o", str(library), str(_SOURCE), "-ldl"])
@@ -46,7 +46,7 @@ def build(directory: Path) -> Path:
 
 
 def environments(library: Path) -> Callable[[Topology, Host], Mapping[str, str]]:
-    """Give each host a clock of its own; for ``commands.up``."""
+    """Return the environment variables that give each host its own clock; for ``commands.up``."""
 
     def environment(topology: Topology, host: Host) -> Mapping[str, str]:
         clock = of(topology.paths, host.name)

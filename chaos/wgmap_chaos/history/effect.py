@@ -5,18 +5,18 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Effect:
-    """The declaration of an active fault. Checkers accept no damage beyond it.
+    """The damage that an active fault may cause. Checkers accept none beyond it.
 
     Attributes:
         targets: The hosts that it touches, by name.
         roles: The processes of those hosts that it may end.
         data: Whether the flows from, to and through the targets may lose packets.
-        down: The hosts that owe no progress until the heal: they are dead, frozen or cut off.
+        down: The hosts that need no progress until the heal: they are dead, frozen or cut off.
         minority: The servers that run, and certainly reach no quorum.
         is_outage: Whether etcd serves no server. A lost quorum of Raft follows from ``down``.
         is_failover: Whether a group's address has moved to a member that is not down.
         revokes_device: Whether its target is a device that is revoked until the heal.
-        rewinds_disk: Whether its targets run from a former copy of a disk, with the rules of then.
+        rewinds_disk: Whether its targets run from a former copy of a disk, with its old rules.
         rekeys_server: Whether a server has new keys once it is healed.
     """
 

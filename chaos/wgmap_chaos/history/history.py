@@ -1,4 +1,4 @@
-"""A history in memory: a whole one, or that of a run in progress."""
+"""The in-memory history of a chaos run, finished or in progress."""
 
 from collections import defaultdict
 from dataclasses import dataclass, field
@@ -41,7 +41,7 @@ from wgmap_chaos.history.records import (
 
 @dataclass
 class History:
-    """Records by kind, each in the order of the file."""
+    """The records of a chaos run, grouped by type, each group in file order."""
 
     runs: list[Run] = field(default_factory=list)
     rounds: list[Round] = field(default_factory=list)
@@ -113,35 +113,38 @@ class History:
 
     @property
     def run(self) -> Run:
-        """The header; raises ValueError if it is missing."""
+        """The header record with the run's parameters; raises ValueError if it is missing."""
         if not self.runs:
             msg = "a history without its first line"
             raise ValueError(msg)
         return self.runs[0]
 
     def of(self, op: Op, *outcomes: Outcome) -> list[Call]:
-        """Return the calls of one operation, optionally only those with these outcomes."""
+        """Return the recorded requests of one type, such as lookups, optionally by outcome."""
         return [call for call in self._calls_by_op[op] if not outcomes or call.outcome in outcomes]
 
     def faults_of(self, number: int) -> list[Fault]:
-        """Return the faults of a round."""
+        """Return the faults that were injected together in one numbered round of the chaos run."""
         return [fault for fault in self.faults if fault.round == number]
 
     def effects_of(self, number: int) -> list[Effect]:
-        """Return the declared effects of a round's faults."""
+        """Return the damage that each fault of one round of the chaos run is allowed to cause."""
         return [fault.effect for fault in self.faults_of(number)]
 
     def effects_during(self, since: float, until: float) -> list[Effect]:
-        """Return the declared effects of the rounds that overlap a period."""
+        """Return the damage that faults may cause, for the rounds that overlap a period."""
         rounds = (each for each in self.rounds if each.begun <= until and since <= each.ended)
         return [effect for each in rounds for effect in self.effects_of(each.number)]
 
     def healing_of(self, fault: Fault) -> float:
-        """Return when a fault's heal began, or infinity if its hold has not ended."""
+        """Return when the healing of a fault began, or infinity if the fault is still active."""
         holds = (stage for stage in self.stages if stage.is_hold and stage.round == fault.round)
         return next((hold.ended for hold in holds), inf)
 
     @property
     def declared_until(self) -> float:
-        """The end of the last whole round. A fault that broke off has not declared its damage."""
+        """The end time of the last completed round of faults.
+
+        Later records cannot be judged, because an aborted round's faults may not be recorded.
+        """
         return self.rounds[-1].ended if self.rounds else self.run.begun

@@ -1,4 +1,4 @@
-"""The packets of one flow in memory, and what their order proves without a bound on time."""
+"""The sent and received packets of a test flow, which show when its path was open or blocked."""
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
@@ -26,11 +26,11 @@ class PacketLog:
         return self.sent[bisect_right(self.sent, since) : bisect_left(self.sent, until)]
 
     def passed(self, since: float, until: float = inf) -> list[float]:
-        """Return the packets whose whole journey lies in a period."""
+        """Return the packets that were both sent and received within a period."""
         return [sent for sent in self.between(since, until) if self.arrived.get(sent, inf) < until]
 
     def last_passed(self, until: float = inf) -> float:
-        """Return the newest packet that had arrived by a time. Later ones may be in transit."""
+        """Return the send time of the newest packet that had arrived by a given time."""
         earlier = reversed(self.between(-inf, until))
         return next((sent for sent in earlier if self.arrived.get(sent, inf) < until), -inf)
 
@@ -41,17 +41,20 @@ class PacketLog:
                 yield list(packets)
 
     def working_since(self, since: float, until: float = inf) -> float | None:
-        """Return when the first packet of a period's first streak arrived, or None."""
+        """Return when the flow began to work in a period, or None if it did not.
+
+        That is the arrival of the first of ``STREAK`` consecutive packets that all got through.
+        """
         for streak in _streaks(self.between(since, until)):
             if all(self.arrived.get(sent, inf) < until for sent in streak):
                 return self.arrived[streak[0]]
         return None
 
     def closed_since(self, witness: "PacketLog", since: float, until: float = inf) -> float | None:
-        """Return the first packet of a period that a filter has certainly dropped, or None.
+        """Return the send time of a period's first packet that a filter surely dropped, or None.
 
-        Silence alone may be a broken path or a slow machine. So a whole streak must be missing,
-        while ``witness``, an allowed flow on the same path, loses nothing from before to after it.
+        Loss alone may mean a broken path or a slow machine. So ``STREAK`` consecutive packets must
+        be missing, while ``witness``, an allowed flow on the same path, loses nothing.
         """
         for streak in _streaks(self.between(since, until)):
             is_missing = all(self.arrived.get(sent, inf) >= until for sent in streak)

@@ -13,7 +13,7 @@ CONTACT = "first contact"  # likewise, of two agents
 
 
 class Outcome(StrEnum):
-    """The result of a call, as far as the caller knows."""
+    """Whether a request succeeded, certainly failed, or has an unknown result."""
 
     OK = "ok"  # it was answered
     FAIL = "fail"  # it certainly has no effect
@@ -21,7 +21,7 @@ class Outcome(StrEnum):
 
 
 class Op(StrEnum):
-    """The operation of a call."""
+    """The type of a recorded request, such as a lookup, a registration or a revocation."""
 
     REGISTER = "register"  # value: its number; result: the number in force afterwards
     LOOKUP = "lookup"  # result: the number shown, 0 for no mapping
@@ -37,7 +37,7 @@ class Op(StrEnum):
 
 
 class FlowRole(StrEnum):
-    """The purpose of a flow."""
+    """Whether the policies allow a test flow always, at times, or never."""
 
     DATA = "data"  # Every policy allows it.
     TOGGLED = "toggled"  # ``Op.OPEN`` allows it, and so does the first policy.
@@ -45,7 +45,7 @@ class FlowRole(StrEnum):
 
 
 def eid_key(eid: object, tenant: int) -> str:
-    """Return the key of the calls about an EID, such as ``[2]10.66.0.1`` in tenant 2."""
+    """Return the string that names an EID in the history, such as ``[2]10.66.0.1`` in tenant 2."""
     return f"[{tenant}]{eid}" if tenant else str(eid)
 
 
@@ -54,7 +54,7 @@ class _Record(BaseModel):
 
 
 class Run(_Record):
-    """The header: the parameters of the run."""
+    """The first record of a history: the parameters of the chaos run."""
 
     kind: Literal["run"] = "run"
     command: str  # repeats the run; ``ROUNDS=`` after it chooses other rounds
@@ -79,7 +79,7 @@ class Run(_Record):
 
 
 class Round(_Record):
-    """A round, from its first injection to the end of its recovery.
+    """One cycle of a chaos run, from the injection of its faults until the lab has recovered.
 
     The first and the last round of a run have no faults, and the number 0.
     """
@@ -102,7 +102,7 @@ class Fault(_Record):
 
 
 class Stage(_Record):
-    """A wait for progress: while a round's faults are held, or after their heal."""
+    """One phase of a round of faults: the time while they are active (hold), or the recovery."""
 
     kind: Literal["stage"] = "stage"
     round: int
@@ -123,7 +123,7 @@ class Abort(_Record):
 
 
 class Call(_Record):
-    """One call of a client or an operator."""
+    """One request of a simulated client or an operator to a server, with its times and result."""
 
     kind: Literal["call"] = "call"
     who: str  # the name of the caller
@@ -141,7 +141,7 @@ class Call(_Record):
 
 
 class Late(_Record):
-    """A call that a client started behind schedule, which is not the product's fault."""
+    """A request that a test client sent behind schedule: a delay of the harness, not of wgmap."""
 
     kind: Literal["late"] = "late"
     who: str
@@ -150,7 +150,7 @@ class Late(_Record):
 
 
 class Attempt(_Record):
-    """One try of an operation that owes progress. Its subject is a pair, a host or a condition."""
+    """One try of a test operation, such as a tunnel setup, that must eventually succeed."""
 
     kind: Literal["attempt"] = "attempt"
     operation: str
@@ -182,7 +182,7 @@ class Flow(_Record):
 
 
 class Packets(_Record):
-    """The packets of all flows since the last such record, by the name of the flow."""
+    """The send and arrival times of the test flows' latest packets, by the name of the flow."""
 
     kind: Literal["packets"] = "packets"
     sent: dict[str, tuple[float, ...]]
@@ -198,7 +198,7 @@ class RepeatedHandshake(_Record):
 
 
 class Resets(_Record):
-    """How often an agent has reset its present tunnels to other agents without their consent."""
+    """How often an agent has reset its current tunnels without the other agent's agreement."""
 
     kind: Literal["resets"] = "resets"
     agent: str
@@ -206,7 +206,7 @@ class Resets(_Record):
 
 
 class Load(_Record):
-    """The use of the machine, and the harness's response."""
+    """A sample of the CPU load, and the rate to which the harness throttled its workload."""
 
     kind: Literal["load"] = "load"
     at: float
@@ -215,7 +215,7 @@ class Load(_Record):
 
 
 class NameQuery(_Record):
-    """The answer to a query, on an agent's host, for the IPv4 address of a peer."""
+    """The answer to a DNS query, on an agent's host, for the IPv4 address of a peer."""
 
     kind: Literal["name"] = "name"
     source: str
@@ -237,7 +237,7 @@ class FeedRead(_Record):
 
 
 class Usage(_Record):
-    """The totals of the shared gateway's tenant. The last record follows the final reports."""
+    """One reading of the byte counters of the tenant that uses the shared gateway."""
 
     kind: Literal["usage"] = "usage"
     server: str
@@ -257,7 +257,7 @@ class HostilePeer(_Record):
 
 
 class Volley(_Record):
-    """The copies of one request or message that the hostile tenant has sent at once."""
+    """A burst of copies of one request or message that the hostile tenant has sent."""
 
     kind: Literal["volley"] = "volley"
     attack: str
@@ -277,11 +277,11 @@ class Leadership(_Record):
 
 
 class DeviceDump(_Record):
-    """The hostile peers on an agent's data device."""
+    """The hostile peers on an agent's WireGuard data interface at one time."""
 
     kind: Literal["dump"] = "dump"
     agent: str
-    at: float  # just before the device was read
+    at: float  # just before the interface was read
     ended: float
     last_revocation: int  # the number that the agent had saved before that
     prefixes: dict[str, int]  # name of a hostile peer -> number of its allowed IPs
@@ -298,7 +298,7 @@ class Sample(_Record):
     pid: int
     rss_mb: float
     fds: int
-    run_delay_s: float = 0.0  # for which its main thread has waited for a core, since its start
+    run_delay_s: float = 0.0  # its main thread's total wait for a CPU
 
 
 class Vanished(_Record):

@@ -1,4 +1,4 @@
-"""The baseline of benchmarks and the demo: WireGuard and DNS, configured by hand."""
+"""The baseline of benchmarks and the demo: statically configured WireGuard and DNS."""
 
 import asyncio
 import ipaddress

@@ -145,7 +145,7 @@ def set_quality(
 
 
 def relayed(directory: Path) -> Counters:
-    """Return the counters of a running lab's relay; raises RelayError."""
+    """Return the frame counters of a running lab's network emulator; raises RelayError."""
     return RelayControl(topologies.paths(directory).socket(RELAY_NAME)).status().counters
 
 

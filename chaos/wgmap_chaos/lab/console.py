@@ -1,4 +1,4 @@
-"""A person's ways into a running lab: a command on one of its hosts, and the web UI."""
+"""Interactive access to a running lab: a command on one of its hosts, and the web UI."""
 
 import os
 import re

@@ -35,7 +35,7 @@ class Daemons:
     """
 
     def __init__(self, topology: Topology, deadline: Deadline) -> None:
-        """Each wait gets the whole time of ``deadline``: a slow start is no stuck one."""
+        """Prepare to start a lab's daemons; each wait gets the full timeout of ``deadline``."""
         self._topology = topology
         self._paths = topology.paths
         self._deadline = deadline
@@ -75,12 +75,12 @@ class Daemons:
         return str(self._wait(inviter, attempt, f"it invites {name}"))
 
     def wait_votes(self) -> None:
-        """Wait until every server knows that all of them vote."""
+        """Wait until every server sees all servers as Raft voters."""
         for server in self._topology.servers:
             self._wait(server, partial(self._all_vote, server), "all servers vote")
 
     def wait_mesh(self) -> None:
-        """Wait until every server reaches all others: two followers may meet seconds later."""
+        """Wait until every map server reaches all other map servers."""
         for server in self._topology.servers:
             self._wait(server, partial(self._reaches_all, server), "it reaches all other servers")
 

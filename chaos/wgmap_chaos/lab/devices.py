@@ -30,33 +30,33 @@ _WITH_RESOLVER = (
 
 @dataclass(frozen=True)
 class StockDevice:
-    """The handle on a device. Methods raise LabError."""
+    """A lab device that runs stock WireGuard through wg-quick. Methods raise LabError."""
 
     entry: DeviceEntry
 
     @property
     def name(self) -> str:
-        """Its name in the lab, which is also that of its peer."""
+        """The device's name in the lab, which is also its peer name."""
         return self.entry.name
 
     @property
     def netns(self) -> str:
-        """The name of its namespace."""
+        """The name of the device's network namespace."""
         return self.entry.netns
 
     @property
     def addresses(self) -> tuple[IPAddress, ...]:
-        """Its addresses in the overlay, IPv4 first."""
+        """The device's overlay addresses, IPv4 first."""
         return self.entry.addresses
 
     @property
     def private_key(self) -> PrivateKey:
-        """The key in its file."""
+        """The private key in the device's wg-quick file."""
         return PrivateKey.parse(_values(self.entry.file.read_text(), "PrivateKey")[0])
 
     @property
     def key(self) -> PublicKey:
-        """Its public key."""
+        """The device's WireGuard public key."""
         return self.private_key.public
 
     def up(self) -> None:

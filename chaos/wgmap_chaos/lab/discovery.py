@@ -24,7 +24,7 @@ from wgmap_chaos.lab.topology import FLOATING, Agent, Paths, Server, Topology
 def take(
     topology: Topology, controls: Mapping[str, IPv6Address], devices: Sequence[DeviceEntry] = ()
 ) -> Inventory:
-    """Describe the lab; ``controls`` are the agents' control addresses by name."""
+    """Return a running lab's inventory; ``controls`` has the agents' control tunnel addresses."""
     paths = topology.paths
     return Inventory(
         servers=tuple(_server(server, paths) for server in topology.servers),

@@ -14,7 +14,7 @@ Environments = Callable[[Topology, Host], Mapping[str, str]]
 
 
 def nothing(_topology: Topology, _host: Host) -> Mapping[str, str]:
-    """Add no variables; this is the default."""
+    """Return no extra environment variables for any host; this is the default."""
     return {}
 
 

@@ -10,4 +10,4 @@ class LabError(WgmapError):
 
 
 class StuckError(LabError):
-    """An awaited event has not come within its limit."""
+    """A timeout: an awaited event has not occurred by its deadline."""

@@ -1,4 +1,4 @@
-"""A lab's group: its networks, its resolvers, its enrolment and its floating address.
+"""Sets up a lab's gateway group: its networks, DNS resolvers, enrolment and floating address.
 
 The lab moves the address itself and runs no keepalived, so that a test decides when it moves.
 """
@@ -34,7 +34,10 @@ _ARP_REQUEST = struct.pack("!HHBBH", 1, 0x0800, 6, 4, 1)  # for IPv4 on Ethernet
 
 
 def prepare(topology: Topology) -> None:
-    """Set the members' hosts up as Ansible does, if the lab has a group. Raises LabError."""
+    """Set up the gateways' key, routes, resolvers and floating address. Raises LabError.
+
+    Does nothing if the lab has no gateway group.
+    """
     group = topology.group
     if group is None:
         return
@@ -86,7 +89,7 @@ def make_lan(group: Group) -> None:
 
 
 def _start_resolver(topology: Topology, member: Agent) -> None:
-    """Start dnsmasq, which listens at the gateway's addresses whenever the member has them."""
+    """Start dnsmasq on a gateway host, as the DNS resolver for its devices."""
     argv = [
         "dnsmasq",
         "--keep-in-foreground",
@@ -128,7 +131,7 @@ class FloatingAddress:
         self._group = group
 
     def owners(self) -> list[str]:
-        """Return the members that have the address: one, except in a failover or a split brain."""
+        """Return the members with the floating address: one, except in failover or split brain."""
         return [
             member.name
             for member in self._group.members
@@ -136,7 +139,7 @@ class FloatingAddress:
         ]
 
     def move(self, name: str) -> None:
-        """Take the address from all other members, and give it to this one."""
+        """Remove the floating address from all other members, and add it to this one."""
         self._member(name)
         for owner in self.owners():
             if owner != name:
@@ -144,14 +147,14 @@ class FloatingAddress:
         self.add(name)
 
     def add(self, name: str) -> None:
-        """Give a member the address, whoever else has it, and announce that to the neighbours."""
+        """Add the floating address to a member, even if another has it, and send gratuitous ARP."""
         member = self._member(name)
         self._change(member, "replace")
         for address, link in self._addresses(member):
             announce(member.netns, link, address.ip)
 
     def remove(self, name: str) -> None:
-        """Take the address from a member that has it."""
+        """Remove the floating address from a member that has it."""
         self._change(self._member(name), "delete")
 
     def _member(self, name: str) -> Agent:

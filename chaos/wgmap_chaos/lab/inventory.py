@@ -28,7 +28,7 @@ class UnderlayBridge(_Entry):
 
 
 class HostEntry(_Entry):
-    """The fields that servers and agents share."""
+    """The fields of ``lab.json`` that map servers and agents have in common."""
 
     name: str
     netns: str
@@ -64,7 +64,7 @@ class AgentEntry(HostEntry):
 
     @property
     def interfaces(self) -> tuple[str, ...]:
-        """Its WireGuard interfaces."""
+        """The names of the agent's WireGuard interfaces."""
         gateway = [self.gateway_interface] if self.gateway_interface else []
         return (self.control_interface, self.data_interface, *gateway)
 
@@ -113,7 +113,7 @@ class DeviceEntry(_Entry):
 
 
 class Inventory(_Entry):
-    """The whole file."""
+    """The content of ``lab.json``: all hosts, addresses and processes of a running lab."""
 
     servers: tuple[ServerEntry, ...]
     agents: tuple[AgentEntry, ...]
@@ -128,7 +128,7 @@ class Inventory(_Entry):
 
     @property
     def members(self) -> tuple[HostEntry, ...]:
-        """Servers, then agents."""
+        """The entries of all servers, followed by those of all agents."""
         return (*self.servers, *self.agents)
 
     def server(self, name: str) -> ServerEntry:

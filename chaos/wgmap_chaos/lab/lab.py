@@ -272,7 +272,7 @@ class Lab:
         return first_reply_ms(source.netns, str(eid or target.eids[0]), wait_s)
 
     def forget(self, first: AgentEntry, second: AgentEntry) -> None:
-        """Make two agents forget each other, so that their next packet must set up a tunnel."""
+        """Remove the tunnel between two agents, so that their next packet must set up a new one."""
         forget(first, second)
 
     def agent_status(self, agent: AgentEntry) -> Any:
@@ -295,7 +295,7 @@ class Lab:
 
     @property
     def floating(self) -> FloatingAddress:
-        """The group's address, as in ``lab.floating.move("a2")``."""
+        """The group's floating address, as in ``lab.floating.move("a2")``."""
         assert self.plan.group is not None, "this lab has a group"
         return FloatingAddress(self.plan.group)
 
@@ -377,7 +377,7 @@ class Lab:
     # Waiting
 
     def settle(self) -> None:
-        """Wait until all that was committed or begun before this call has had its effect.
+        """Wait until every change that was committed or begun before this call has propagated.
 
         All processes of the servers have then applied the log, and agents have acknowledged every
         notification about it. No agent, not even on a host that has joined, has a registration, a
@@ -405,7 +405,7 @@ class Lab:
                 _settle_gateway(socket, gateway["polls"], deadline)
 
     def _agent_sockets(self) -> list[Path]:
-        """Return the sockets of the lab's agents, and of those that run on its bare hosts."""
+        """Return the control sockets of the lab's agents, including hosts that joined later."""
         sockets = [agent.socket for agent in self.file.agents]
         for host in self.file.hosts:
             config = host.state_dir / "agent.toml"
@@ -414,7 +414,10 @@ class Lab:
         return sockets
 
     def _settle_server(self, name: str, deadline: Deadline) -> int:
-        """Wait until a server has delivered all that is committed now; return that log index."""
+        """Wait until a server has applied all committed changes, and notified the agents of them.
+
+        Returns the log index that it has reached.
+        """
 
         def caught_up() -> Any:
             # An authoritative answer follows a read barrier of the replica and the admin process.
@@ -519,7 +522,7 @@ def _settle_agent(socket: Path, deadline: Deadline) -> None:
 
 
 def _polling_gateway(socket: Path) -> Any:
-    """Return the status of an agent's gateway, or None unless the servers owe it answers."""
+    """Return the status of an agent's gateway, or None unless it is polling the servers."""
     status = observation.agent_status(socket) or {}
     gateway = status.get("gateway")
     return gateway if gateway and gateway["is_running"] and status["registered"] else None
@@ -538,7 +541,7 @@ def _settle_gateway(socket: Path, former_polls: int, deadline: Deadline) -> None
 
 
 class RunningAgent(Protocol):
-    """The part of an agent that ``forget`` needs; it may run outside a lab."""
+    """An agent's control socket and overlay addresses, which ``forget`` needs to drop a tunnel."""
 
     @property
     def socket(self) -> Path:
@@ -550,11 +553,11 @@ class RunningAgent(Protocol):
 
 
 def forget(first: RunningAgent, second: RunningAgent, transit_s: float = 0.0) -> None:
-    """Make two agents forget each other; raises UnavailableError or LabError.
+    """Make two agents drop their tunnel and each other's mapping.
 
     Both are asked repeatedly until neither knew the other: a tunnel setup between the two requests
     would leave one agent with a session that the other has lost. ``transit_s`` is the pause between
-    rounds, and must cover a notification that is still in transit.
+    repetitions, and must cover a notification in transit. Raises UnavailableError or LabError.
     """
 
     def have_forgotten() -> bool:

@@ -24,11 +24,11 @@ class Mover:
         return tuple(address + self._position * STEP for address in self.agent.underlay)
 
     async def move(self) -> None:
-        """Move to the next set of addresses."""
+        """Move the host to its next set of underlay addresses."""
         await self._move_to((self._position + 1) % POSITIONS)
 
     async def back(self) -> None:
-        """Move to the previous set of addresses."""
+        """Move the host to its previous set of underlay addresses."""
         await self._move_to((self._position - 1) % POSITIONS)
 
     async def home(self) -> None:

@@ -49,7 +49,7 @@ class Namespace:
             yield
 
     def pids(self) -> set[int]:
-        """Return the live processes inside, except for the calling one."""
+        """Return the live processes in the namespace, except for the calling one."""
         return set(removal.processes({removal.netns_id(self.name)}))
 
 

@@ -57,7 +57,7 @@ _NICE = -15  # waiting for the CPU would add unintended delay
 
 
 class RelayError(WgmapError):
-    """The relay is not running, or rejected a request."""
+    """The network emulator is not running, or rejected a request."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,13 +99,13 @@ class Detour:
 
     @property
     def mac(self) -> bytes:
-        """The destination as it is in a frame."""
+        """The destination MAC address as bytes, as it appears in a frame."""
         return bytes.fromhex(self.destination.replace(":", ""))
 
 
 @dataclass(slots=True)
 class Counters:
-    """Frames since the start."""
+    """The emulator's frame counters since its start."""
 
     forwarded: int = 0
     lost: int = 0  # on purpose
@@ -150,8 +150,8 @@ class Wire:
         else:
             self._push(now, pair, frame)
             duplicate_percent = self.quality.duplicate_percent
-            has_room = self._queued[pair] < QUEUE_FRAMES
-            if duplicate_percent and has_room and self._rng.random() * 100 < duplicate_percent:
+            has_capacity = self._queued[pair] < QUEUE_FRAMES
+            if duplicate_percent and has_capacity and self._rng.random() * 100 < duplicate_percent:
                 self.counters.duplicated += 1
                 self._push(now, pair, frame)
 
@@ -165,7 +165,7 @@ class Wire:
         heapq.heappush(self._heap, _QueuedFrame(due, self._order, pair, frame))
 
     def due(self, now: float) -> Iterator[tuple[int, bytes]]:
-        """Remove and yield the (pair, frame) entries that are due, earliest first."""
+        """Remove and yield the frames whose delay is over, each with its interface pair's index."""
         while self._heap and self._heap[0].due <= now:
             queued = heapq.heappop(self._heap)
             self._queued[queued.pair] -= 1
@@ -179,7 +179,7 @@ class Wire:
 
 
 class Relay:
-    """Packet sockets and the control socket around a Wire."""
+    """The network emulator: packet sockets and a control socket around a ``Wire``."""
 
     def __init__(self, pairs: list[tuple[str, str]], control: Path, quality: Quality) -> None:
         """Open the sockets, the control socket last as a sign of readiness; raises RelayError."""
@@ -278,7 +278,7 @@ class Relay:
 
 @dataclass(frozen=True, slots=True)
 class RelayStatus:
-    """The settings and counters of a running relay."""
+    """The settings and counters of a running network emulator."""
 
     quality: Quality
     detours: tuple[Detour, ...]
@@ -287,26 +287,26 @@ class RelayStatus:
 
 
 class RelayControl:
-    """Reads and changes a running relay."""
+    """A client of the network emulator's control socket."""
 
     def __init__(self, path: Path, timeout_s: float = 5.0) -> None:
         self._path = path
         self._timeout = timeout_s
 
     def status(self) -> RelayStatus:
-        """Return the relay's status; raises RelayError."""
+        """Return the emulator's settings and counters; raises RelayError."""
         return self._request({})
 
     def set(self, quality: Quality) -> RelayStatus:
-        """Replace the relay's quality; raises RelayError."""
+        """Set the emulator's delay, loss, duplication and jitter; raises RelayError."""
         return self._request(asdict(quality))
 
     def divert(self, detours: Iterable[Detour]) -> RelayStatus:
-        """Replace all detours by these; raises RelayError."""
+        """Replace all per-destination extra delays by these; raises RelayError."""
         return self._request({"detours": [asdict(detour) for detour in detours]})
 
     def stop(self) -> RelayStatus:
-        """Stop the relay, losing the frames in transit. Raises RelayError."""
+        """Stop the emulator, losing the frames in transit. Raises RelayError."""
         return self._request(_STOP)
 
     def _request(self, request: Mapping[str, Any]) -> RelayStatus:
@@ -378,7 +378,7 @@ def _pair(text: str) -> tuple[str, str]:
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run a relay until SIGTERM."""
+    """Run the network emulator until SIGTERM."""
     parser = argparse.ArgumentParser(prog="wgmap-chaos-relay")
     parser.add_argument("--control", type=Path, required=True)
     parser.add_argument("--delay", type=float, default=0.0, metavar="MS")

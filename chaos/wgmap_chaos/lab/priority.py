@@ -24,7 +24,7 @@ def of_lab(lab: Inventory) -> list[int]:
 
 
 def run_delay_s(pid: int) -> float:
-    """Return how long a process's main thread has waited for a core, or 0 if Linux does not tell.
+    """Return how long a process's main thread has waited for a CPU, or 0 if that is unknown.
 
     See "Scheduler Statistics" in the kernel's documentation.
     """

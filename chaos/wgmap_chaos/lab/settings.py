@@ -5,7 +5,7 @@ from typing import Any
 from wgmap_chaos.lab.etcd.cluster import EtcdCluster
 from wgmap_chaos.lab.topology import CONTROL_PREFIX, LAN, OVERLAY, Agent, Server, Topology
 
-# As etcd's operators must, but soon enough that every run of chaos meets compactions.
+# Enable auto-compaction, as etcd's operators must, and so often that every chaos run meets it.
 ETCD_FLAGS = ("--auto-compaction-retention=1m",)
 TLS_PORT = 443
 PATIENCE_S = 5.0  # the election timeout and the staleness bound of a patient lab
@@ -48,7 +48,7 @@ def server_settings(topology: Topology, server: Server) -> dict[str, Any]:
 
 
 def agent_settings(topology: Topology, agent: Agent) -> dict[str, Any]:
-    """Return the configuration of an agent: its paths, its interfaces' names and its consent."""
+    """Return an agent's configuration: its paths, its interface names and what its host permits."""
     document: dict[str, Any] = {
         "agent": {
             "state_dir": str(topology.paths.state(agent.name)),

@@ -29,10 +29,10 @@ from wgmap.config import load, to_toml
 from wgmap.errors import UnavailableError
 from wgmap.protocol.shared_gateways import SLOTS
 from wgmap.wg.keys import PrivateKey
-from wgmap_agent.tenants import status
-from wgmap_agent.tenants.config import TenantsConfig
-from wgmap_agent.tenants.processes import ProcessLauncher, end_process
-from wgmap_agent.tenants.slots import Slots
+from wgmap_agent.shared_gateway import status
+from wgmap_agent.shared_gateway.config import TenantsConfig
+from wgmap_agent.shared_gateway.processes import ProcessLauncher, end_process
+from wgmap_agent.shared_gateway.slots import Slots
 from wgmap_chaos.lab import admin, devices, observation, shell
 from wgmap_chaos.lab.devices import StockDevice
 from wgmap_chaos.lab.gateways import PUBLIC_NAME, announce
@@ -62,14 +62,14 @@ _FIRST_UID = 1_000_000_000
 _UID_RANGES = 100_000
 _IN_SANDBOX = """\
 import pathlib, sys
-from wgmap_agent.tenants import sandbox
+from wgmap_agent.shared_gateway import sandbox
 sandbox.run(pathlib.Path(sys.argv[1]), sys.argv[2:])
 """
 
 
 @dataclass
 class Machine:
-    """One machine of the pair. Tenants are given by name. Methods raise WgmapError."""
+    """One of a shared gateway's two machines. Methods take tenant names, and raise WgmapError."""
 
     seat: int
     host: Agent
@@ -78,7 +78,7 @@ class Machine:
 
     @property
     def namespace(self) -> Namespace:
-        """The machine's own network."""
+        """The machine's own network namespace."""
         return Namespace(self.host.netns)
 
     @property
@@ -100,7 +100,10 @@ class Machine:
         Deadline(TIMEOUT_S).wait(self.status, self.describe)
 
     def stop(self, number: signal.Signals = signal.SIGTERM) -> None:
-        """End the supervisor, and wait for its exit. With SIGTERM it reports the counters first."""
+        """Signal the shared gateway's supervisor on this machine, and wait for its exit.
+
+        With SIGTERM, it first sends the tenants' usage counters to the servers.
+        """
         supervisor = self.supervisor
         assert supervisor is not None, "the supervisor was started"
         end_process(supervisor.pid, number)
@@ -129,11 +132,11 @@ class Machine:
         return {tenant.name: tenant.problem for tenant in status.read(self.directory).tenants}
 
     def slot(self, tenant: str) -> int:
-        """Return the slot of a listed tenant."""
+        """Return a tenant's slot: its number on the shared gateway, which decides its ports."""
         return {each.name: each.slot for each in status.read(self.directory).tenants}[tenant]
 
     def namespace_of(self, tenant: str) -> Namespace:
-        """Return a tenant's network on this machine."""
+        """Return a tenant's network namespace on this machine."""
         return Namespace(f"{self.host.netns}-{self.slot(tenant)}")
 
     def pid(self, tenant: str, program: str = "agent") -> int | None:
@@ -145,7 +148,7 @@ class Machine:
         return self.directory / str(self.slot(tenant)) / "state" / "agent.sock"
 
     def as_tenant(self, tenant: str, *argv: str) -> list[str]:
-        """Return the command line that runs a program with all rights of a tenant's agent."""
+        """Return the command line that runs a program with the privileges of a tenant's agent."""
         directory = self.directory / str(self.slot(tenant))
         return [sys.executable, "-c", _IN_SANDBOX, str(directory), *argv]
 
@@ -156,10 +159,13 @@ class Machine:
 
 
 class SharedGateway:
-    """The pair, and the networks around it. Methods raise WgmapError."""
+    """A shared gateway's two machines, and the networks around them. Methods raise WgmapError."""
 
     def __init__(self, lab: Lab, signed_tenant: str = "", authority: Path | None = None) -> None:
-        """Give the ``authority`` of the servers' certificates if their API is open already."""
+        """Plan a shared gateway on the lab's unenrolled hosts; nothing is started yet.
+
+        Pass ``authority``, the CA of the servers' certificates, if their API already listens.
+        """
         self._authority = authority
         self._signed_tenant = signed_tenant
         first, second, self.internet, home, *self._free_hosts = lab.plan.bare
@@ -178,7 +184,7 @@ class SharedGateway:
         self._certificates = lab.paths.config("api").with_suffix(".crt")
 
     def set_up(self, **settings: object) -> None:
-        """Start both supervisors, with these further settings. The first gets the address."""
+        """Start both supervisors with these extra settings. The first gets the floating address."""
         self._make_networks()
         self._open_api()
         self.lab.wgmap(
@@ -201,7 +207,7 @@ class SharedGateway:
             machine.start()
 
     def enable(self, machine: Machine, seat: int, key: PrivateKey) -> None:
-        """Run ``wgmap-agent enable-tenants``."""
+        """Configure a machine as one seat of the shared gateway, with ``enable-tenants``."""
         clients = self.lab.plan.bare[BARE_HOSTS - 1 :]
         machine.namespace.run(
             shell.program("wgmap-agent"),

@@ -46,14 +46,14 @@ MAX_SERVERS = 9  # .1 to .9
 MAX_AGENTS = 244  # .11 to .254, shared with the bare hosts
 FIRST_AGENT = 11
 ETCD_HOST = "etcd"
-ETCD_LAST_BYTE = 253  # A lab with etcd therefore has room for two agents less.
+ETCD_LAST_BYTE = 253  # A lab with etcd can therefore have two agents fewer.
 UNDERLAY4 = IPv4Network("192.0.2.0/24")
 UNDERLAY6 = IPv6Network("2001:db8:6::/64")
 MESH_PREFIX = IPv6Network("fd77:676d:6d65::/64")
 CONTROL_PREFIX = IPv6Network("fd77:676d:6170::/64")
 OVERLAY: tuple[IPNetwork, ...] = (IPv4Network("10.66.0.0/16"), IPv6Network("fd66::/64"))
 HOME = IPv4Network("192.168.1.0/24")  # the same behind every home router, as in real life
-CARRIER = IPv4Network("100.64.0.0/24")  # RFC 6598
+CGNAT_RANGE = IPv4Network("100.64.0.0/24")  # RFC 6598
 DATA_PORT = 51820  # of every agent's data interface
 DEFAULT_TENANT = "default"
 SIGNED_TENANT = "signed"
@@ -93,7 +93,7 @@ class Nat(StrEnum):
     KEEP = "keep"  # the NAT keeps the port where it can
     CHANGE = "change"  # another port, the same for all destinations
     SYMMETRIC = "symmetric"  # another port for each destination
-    CGNAT = "cgnat"  # a home router behind a carrier's NAT; both keep the port
+    CGNAT = "cgnat"  # a home router behind a CGNAT; both preserve the port
     FIREWALL = "firewall"  # no translation, but only replies are admitted
 
 
@@ -161,20 +161,20 @@ class Router(Node):
     """A home router or a carrier-grade NAT."""
 
     kind: Nat
-    lan: str  # its bridge
-    gateway: IPv4Interface  # its address there
+    lan: str  # the bridge of its LAN
+    gateway: IPv4Interface  # its address on that LAN
 
 
 @dataclass(frozen=True, slots=True)
 class Host(Node):
-    """The fields that servers and agents share."""
+    """A machine in a lab's plan: the base class of map servers and agents."""
 
     control_interface: str
 
 
 @dataclass(frozen=True, slots=True)
 class Server(Host):
-    """A map server; its addresses in the mesh and the control tunnels follow from its name."""
+    """A map server in a lab's plan; its addresses inside the tunnels are derived from its name."""
 
     mesh_interface: str
     mesh: IPv6Address
@@ -183,7 +183,7 @@ class Server(Host):
 
 @dataclass(frozen=True, slots=True)
 class Agent(Host):
-    """An agent; its control address follows from its key."""
+    """An agent in a lab's plan; its address in the control tunnels is derived from its key."""
 
     data_interface: str
     tun: str
@@ -197,7 +197,7 @@ class Agent(Host):
 
     @property
     def lan_interface(self) -> str:
-        """Both ends of the link between a member and the group's LAN."""
+        """The interface name at both ends of the link between a gateway and its group's LAN."""
         return f"{self.tun.removesuffix('-tun')}-lan"
 
 
@@ -210,7 +210,7 @@ class Device(Node):
 
 @dataclass(frozen=True, slots=True)
 class Group:
-    """A group, and the networks around it."""
+    """A lab's gateway group, with its LAN, the devices' home router and the simulated Internet."""
 
     options: GroupOptions
     members: tuple[Agent, ...]
@@ -287,7 +287,7 @@ class Paths:
 
 @dataclass(frozen=True, slots=True)
 class Topology:
-    """A whole lab."""
+    """The plan of a whole lab: all its hosts, routers, addresses and paths."""
 
     id: str
     paths: Paths
@@ -311,17 +311,17 @@ class Topology:
         return SIGNED_TENANT if agent in self.agents[first_signed:] else DEFAULT_TENANT
 
     def for_tenant(self, tenant: str) -> Self:
-        """Return the plan for the operator of a tenant, who may have a signing key."""
+        """Return a copy of the topology whose ``is_signed`` says whether this tenant is signed."""
         return replace(self, is_signed=self.is_signed or tenant == SIGNED_TENANT)
 
     @property
     def engine(self) -> Engine:
-        """The engine of the servers."""
+        """The engine of the servers' replicated log: embedded Raft or etcd."""
         return Engine.ETCD if self.etcd else Engine.EMBEDDED
 
     @property
     def hosts(self) -> tuple[Server | Agent, ...]:
-        """Servers, then agents, then bare hosts."""
+        """All hosts of the lab: servers, then agents, then hosts that have not joined."""
         return (*self.servers, *self.agents, *self.bare)
 
     @property
@@ -484,15 +484,15 @@ def _routers(lab: str, number: int, kind: Nat) -> tuple[Router, ...]:
         return ()
     if kind is not Nat.CGNAT:
         return (_router(lab, number, kind, None),)
-    carrier = _router(lab, number, kind, None, name="c", inside=CARRIER)
-    return carrier, _router(lab, number, kind, carrier)
+    cgnat = _router(lab, number, kind, None, name="c", inside=CGNAT_RANGE)
+    return cgnat, _router(lab, number, kind, cgnat)
 
 
 def _router(
     lab: str,
     number: int,
     kind: Nat,
-    carrier: Router | None,
+    cgnat: Router | None,
     *,
     name: str = "n",
     inside: IPv4Network = HOME,
@@ -502,8 +502,8 @@ def _router(
         name=name,
         netns=f"{netns_prefix(lab)}{name}",
         port=_port(lab, name),
-        underlay=_addresses(number, carrier)[:1],
-        router=carrier,
+        underlay=_addresses(number, cgnat)[:1],
+        router=cgnat,
         kind=kind,
         lan=f"{interface_prefix(lab)}{name}-lan",
         gateway=IPv4Interface((inside[1], inside.prefixlen)),
@@ -549,7 +549,7 @@ def _port(lab: str, name: str) -> Port:
 
 
 def _addresses(agent: int, router: Router | None) -> tuple[IPv4Interface | IPv6Interface, ...]:
-    """Return the addresses of an agent, or of the router in its place."""
+    """Return the underlay addresses for an agent's number, in a router's LAN if one is given."""
     last = FIRST_AGENT - 1 + agent
     if router is None:
         return _interfaces(last)

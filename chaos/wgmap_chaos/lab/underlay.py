@@ -1,9 +1,9 @@
-"""Create a lab's underlay: namespaces, a bridge, the hosts' ports and, if needed, the relay.
+"""Create a lab's underlay: namespaces, a bridge, the hosts' ports and the network emulator.
 
-Without delay or loss, the hosts' ports are directly on the bridge. Otherwise the relay reads each
-frame that a host sends from ``near``, and passes it to the bridge through ``outer`` and ``inner``
-after the delay. Frames to the host go from ``outer`` to ``near`` within the kernel, so a frame is
-delayed, and may be lost, exactly once between two hosts.
+Without delay or loss, the hosts' ports are directly on the bridge. Otherwise the emulator (the
+"relay") reads each frame that a host sends from the interface ``near``, and passes it to the bridge
+through ``outer`` and ``inner`` after the delay. Frames to the host go from ``outer`` to ``near``
+within the kernel, so a frame is delayed, and may be lost, exactly once between two hosts.
 """
 
 import json
@@ -86,7 +86,7 @@ def plug_in(node: Node) -> None:
 
 
 def forward_rules(topology: Topology) -> str:
-    """Return nft rules that pass frames from the bridge to a host without the relay."""
+    """Return nft rules that forward frames from the bridge to a host, bypassing the emulator."""
     chains = [
         f'chain {node.name} {{ type filter hook ingress device "{node.port.outer}" priority 0;'
         f' fwd to "{node.port.near}"; }}\n'
@@ -113,7 +113,7 @@ def port_script(node: Node) -> str:
 
 
 def attach_script(topology: Topology, *, relayed: bool) -> str:
-    """Return ``ip -batch`` lines that put each port on the bridge directly or by the relay."""
+    """Return ``ip -batch`` lines that attach each port to the bridge, directly or by emulator."""
     lines = []
     for node in topology.behind(None):
         off = node.port.inner
@@ -128,13 +128,13 @@ class Underlay:
     """Creates and changes the underlay of one lab."""
 
     def __init__(self, topology: Topology, lock: int) -> None:
-        """``lock`` is the descriptor of the lab's lock, which the caller holds."""
+        """Prepare to manage a lab's underlay; ``lock`` is the descriptor of the lab's held lock."""
         self._topology = topology
         self._keep = (lock,)
         self._control = RelayControl(topology.paths.socket(RELAY_NAME))
 
     def make(self) -> None:
-        """Create everything but the relay; raises LabError."""
+        """Create the underlay's namespaces, bridge and ports, but no emulator; raises LabError."""
         topology = self._topology
         self._ip(["ip", "-batch", "-"], namespaces_script(topology))
         # If a test gives the bridge an address, its ports must not answer ARP for it.
@@ -161,7 +161,7 @@ class Underlay:
         self._rules(host.netns, nat.udp_rules(host, is_blocked=is_blocked))
 
     def quality(self) -> Quality:
-        """Return delay and loss as they are now."""
+        """Return the underlay's current delay, loss, duplication and jitter."""
         try:
             return self._control.status().quality
         except RelayError:
@@ -175,7 +175,7 @@ class Underlay:
             self._relay(quality)
 
     def detours(self) -> tuple[Detour, ...]:
-        """Return the detours as they are now."""
+        """Return the current extra delays between single hosts."""
         try:
             return self._control.status().detours
         except RelayError:
@@ -232,7 +232,7 @@ class Underlay:
         return True
 
     def _start_relay(self, quality: Quality) -> None:
-        """Start the relay; it gets no frames before ``_attach``."""
+        """Start the network emulator; it gets no frames before ``_attach``."""
         topology = self._topology
         pairs = [f"{node.port.near}:{node.port.outer}" for node in topology.behind(None)]
         argv = [

@@ -46,7 +46,7 @@ class Deadline:
         self.restart()
 
     def restart(self) -> None:
-        """Grant the whole time again, after progress. This does not undo ``expire``."""
+        """Reset the timeout to its full length, after progress. This does not undo ``expire``."""
         self._end = clock.now() + self._limit
 
     @property

@@ -40,7 +40,7 @@ class Timing:
 
 
 class CpuWait(NamedTuple):
-    """The share of a sampling interval in which a process waited for a core."""
+    """The fraction of a sampling interval that a process spent waiting for a CPU."""
 
     role: str
     since: float
@@ -50,7 +50,7 @@ class CpuWait(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Gap:
-    """The outages during one round, in seconds; None if that workload was not running."""
+    """Each service's outage during one round of faults, in seconds; None if not measured."""
 
     fault: str
     late: float  # the probes' own worst lateness, which is part of the gaps
@@ -64,7 +64,7 @@ class Gap:
 
 @dataclass(frozen=True, slots=True)
 class Summary:
-    """The (median, worst) of each gap over all occurrences of a fault type."""
+    """The median and the worst outage of each service, over all rounds with one fault type."""
 
     fault: str
     times: int
@@ -105,7 +105,7 @@ def _operations(history: History) -> Iterator[tuple[str, Span]]:
 
 
 def _effects(history: History) -> Iterator[tuple[str, Span]]:
-    """Yield the times from changes to their effects, and those of failovers and recoveries."""
+    """Yield the name and the (start, end) of each change's propagation, failover and recovery."""
     met_at = {}
     for stage in history.stages:
         for expectation in progress.expectations(history, stage, "rights", "pushes"):
@@ -125,7 +125,7 @@ def data_flows(history: History) -> list[PacketLog]:
 
 
 def cpu_waits(history: History) -> list[CpuWait]:
-    """Return each process's wait for a core, from each of its samples to the next."""
+    """Return how long each process waited for a CPU in each sampling interval."""
     waits = []
     previous: dict[tuple[str, str], Sample] = {}
     for sample in history.samples:
@@ -138,7 +138,7 @@ def cpu_waits(history: History) -> list[CpuWait]:
 
 
 def counts(history: History) -> dict[str, int]:
-    """Count the events that cost seconds on any machine, and that no checker forbids."""
+    """Count handshake retransmissions, unilateral tunnel resets and unprovoked elections."""
     counted = {
         "handshakes that WireGuard had to repeat": len(history.repeated_handshakes),
         "resets without consent": _resets_alone(history),
@@ -173,7 +173,7 @@ def _unprovoked_elections(history: History) -> int:
 
 
 def rates(calls: Iterable[Call], begun: float, step_s: float) -> list[tuple[float, float]]:
-    """Return (seconds since the start, answers per second) for each step."""
+    """Return the answer rate over time, as (seconds since the start, answers per second)."""
     counts: dict[int, int] = defaultdict(int)
     for call in calls:
         if call.ended is not None:
@@ -183,13 +183,13 @@ def rates(calls: Iterable[Call], begun: float, step_s: float) -> list[tuple[floa
 
 
 def gaps(history: History) -> list[Gap]:
-    """Return the outages of each round."""
+    """Return how long each service was out in each round of faults."""
     answers = {op: sorted(_answer_times(history, op)) for op in CLIENT_OPS}
     return [_gap(history, played, answers) for played in history.rounds if played.number]
 
 
 def _answer_times(history: History, op: Op) -> Iterator[float]:
-    """Yield the times of answers; only those to the probes, if the run had probes."""
+    """Yield when requests of one type were answered; only the probe clients', if there were any."""
     for call in history.of(op, Outcome.OK):
         if call.ended is not None and (call.who.startswith("p") or not history.run.probes):
             yield call.ended
@@ -218,7 +218,7 @@ def _gap(history: History, played: Round, answers: dict[Op, list[float]]) -> Gap
 
 
 def _longest_outage_s(times: Sequence[float], since: float, until: float) -> float | None:
-    """Return the longest time without an answer that ends in a span."""
+    """Return the longest gap between two answers that ends in a given period, in seconds."""
     spans = [
         following - earlier
         for earlier, following in itertools.pairwise(times)
@@ -237,7 +237,7 @@ def _longest_loss_s(log: PacketLog, since: float, until: float) -> float:
 
 
 def summaries(all_gaps: Iterable[Gap]) -> list[Summary]:
-    """Aggregate gaps by fault type."""
+    """Aggregate the rounds' outages by fault type."""
     kinds: dict[str, list[Gap]] = defaultdict(list)
     for gap in all_gaps:
         kinds[gap.fault].append(gap)

@@ -1,4 +1,4 @@
-"""The pictures of a report."""
+"""The plots of a chaos run's report."""
 
 from pathlib import Path
 
@@ -45,7 +45,7 @@ def _faults(history: History, axes: Axes, *, named: bool) -> None:
 
 
 def _answered(history: History, op: Op) -> list[Call]:
-    """Return the load's calls, without the burst that reads the servers' final state."""
+    """Return the successful requests of one type, without the final check after the last fault."""
     end = history.declared_until
     return [call for call in history.of(op, Outcome.OK) if history.aborts or call.begun < end]
 

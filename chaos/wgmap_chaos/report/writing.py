@@ -38,7 +38,7 @@ class Report:
         self._times = _timings(history), _counts(history)
 
     def text(self) -> str:
-        """Return the times, each checker's verdict and the failed rounds."""
+        """Return the operations' durations, the verdicts and the failed rounds, as text."""
         tables = map(_as_text, (*self._times, _results(self._results)))
         return "\n".join((*tables, f"{self._findings}verdict: {verdict_of(self._results)}"))
 
@@ -85,7 +85,7 @@ class Report:
 
 
 def gap_table(entries: Iterable[Entry]) -> str:
-    """Return the failover gaps over many runs, as Markdown."""
+    """Return the outage durations by fault type over many runs, as a Markdown table."""
     return _as_markdown(_gaps(gap for entry in entries for gap in entry.gaps))
 
 

@@ -1,4 +1,4 @@
-"""The conditions of a recovered lab, and the servers' state at the end of a run."""
+"""Checks that a lab has recovered from faults, and records the servers' final state."""
 
 import asyncio
 import itertools
@@ -26,7 +26,7 @@ FindProblem: TypeAlias = Callable[[], Awaitable[str]]  # It returns "" if there 
 async def converge(
     lab: Lab, recorder: Recorder, askers: Sequence[SimulatedClient], deadline: Deadline
 ) -> None:
-    """Wait until each condition of a recovery holds, or the deadline has passed, and record it."""
+    """Wait until the lab is healthy after faults, or until the deadline; record each check."""
     begun = now()
 
     async def wait(condition: str, find_problem: FindProblem) -> None:
@@ -73,7 +73,10 @@ async def _server_problem(lab: Lab) -> str:
 
 
 async def _responder_problem(server: str, askers: Sequence[SimulatedClient]) -> str:
-    """Ask one responder alone. The load's lookups fail over, and so would hide a deaf one."""
+    """Query one responder directly, and describe its failure; return "" if it works.
+
+    The workload's lookups fail over to other servers, and so would hide a dead responder.
+    """
     calls = await asyncio.gather(*(each.ask(each.identity, Op.LOOKUP, server) for each in askers))
     unanswered = ", ".join(call.who for call in calls if not call.authoritative)
     return f"no authoritative answer for {unanswered}" if unanswered else ""
@@ -86,7 +89,7 @@ async def _ping_problem(lab: Lab, source: str, target: str) -> str:
 
 
 async def _tunnel_problem(lab: Lab, name: str, recorder: Recorder) -> str:
-    """Name a direct flow of an agent that still depends on the agent, or on a relay."""
+    """Describe a direct tunnel that an agent's test flows need and lack; return "" if none."""
     agent = lab.agent(name)
     status = await asyncio.to_thread(lab.agent_status, agent)
     if status is None or not status["registered"]:
@@ -118,7 +121,7 @@ async def record_final_state(
     targets: Sequence[Identity],
     record: Callable[[Record], None],
 ) -> None:
-    """Record each server's state, and its responder's answer for each target's EID.
+    """Record each server's state at the end of a run, and its answers for the clients' EIDs.
 
     ``askers`` has a client of each tenant. Raises StuckError if a server does not answer.
     """
@@ -152,7 +155,10 @@ async def _registration_numbers(
     targets: Sequence[Identity],
     record: Callable[[Record], None],
 ) -> dict[str, int]:
-    """Look every EID up at one server, until the answer is authoritative."""
+    """Return the sequence number of each EID's registration, as one server reports it.
+
+    Each lookup is repeated until its answer is authoritative.
+    """
     semaphore = asyncio.Semaphore(MAX_CONCURRENT)
 
     async def ask(target: Identity) -> Call | None:

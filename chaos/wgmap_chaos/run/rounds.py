@@ -1,7 +1,7 @@
-"""Plays a round: inject, hold, heal, and wait for the recovery.
+"""Plays one round of a chaos run: inject faults, hold them, heal them, and wait for the recovery.
 
-Hold and recovery are *stages*. Each lasts until every effect has come that ``checkers.progress``
-expects in it, or until the limit that means "stuck". The load runs all the time.
+Hold and recovery are *stages*. Each lasts until all events that ``checkers.progress`` expects in it
+have occurred, or until the timeout that means "stuck". The workloads run all the time.
 """
 
 import asyncio
@@ -26,7 +26,7 @@ WITHOUT_FAULTS = PlannedRound(0, ())
 
 
 class Rounds:
-    """Plays one round after another in a lab, and records them."""
+    """Injects and heals one set of faults after another in a lab, and records each such round."""
 
     def __init__(
         self,
@@ -35,7 +35,11 @@ class Rounds:
         converge: Callable[[Deadline], Awaitable[None]],
         on_rekey: Callable[[], None],
     ) -> None:
-        """``converge`` records the conditions of a recovery; ``on_rekey`` follows new servers."""
+        """Prepare to inject faults into a lab, and to record them.
+
+        ``converge`` waits until the lab has recovered. ``on_rekey`` is called when a fault has
+        given a server new keys.
+        """
         self._lab = lab
         self._record = recorder.add
         self._history = recorder.history
@@ -44,7 +48,7 @@ class Rounds:
         self.current = 0  # the number of the round that has begun last
 
     async def play(self, planned: PlannedRound) -> str:
-        """Play a round, and return a line about it.
+        """Run one round of faults, and return a one-line summary of it.
 
         Raises StuckError if the lab does not recover, and LabError if a fault cannot be injected.
         """
@@ -93,7 +97,10 @@ class Rounds:
     async def _wait_for_effects(
         self, begun: float, deadline: Deadline, *, is_hold: bool
     ) -> list[Expectation]:
-        """Wait until a stage is over, record it, and return the effects that have not come."""
+        """Wait for the events expected under faults or in the recovery; return those still missing.
+
+        The phase is recorded in the history as a ``Stage``.
+        """
         stage = Stage(round=self.current, is_hold=is_hold, begun=begun, due=begun, ended=begun)
         # The operations come first, because one of them is a closing whose effect is then due.
         stage, _ = await self._poll(stage, deadline, "service")
@@ -106,7 +113,10 @@ class Rounds:
     async def _poll(
         self, stage: Stage, deadline: Deadline, *checkers: str
     ) -> tuple[Stage, list[Expectation]]:
-        """Extend a stage until these checkers miss nothing in it, or until the deadline."""
+        """Poll until all events that these liveness checks expect have occurred, or time runs out.
+
+        Returns the test phase (``Stage``) with its new end time, and the missing events.
+        """
         while True:
             stage = stage.model_copy(update={"ended": now()})
             expected = progress.expectations(self._history, stage, *checkers)

@@ -39,7 +39,10 @@ class Runner:
     """One run of a scenario, or of some of its rounds."""
 
     def __init__(self, scenario: Scenario, command: str, numbers: Sequence[int] = ()) -> None:
-        """``command`` repeats the run. ``numbers`` choose rounds. Raises ConfigError."""
+        """Plan a scenario's rounds of faults: all, or those in ``numbers``. Raises ConfigError.
+
+        ``command`` is the command line that repeats the run.
+        """
         self._scenario = scenario
         self._command = command
         self._schedule = Schedule(scenario)
@@ -84,11 +87,11 @@ class Runner:
             await rounds.play(WITHOUT_FAULTS)
             for planned in self._all_rounds():
                 print(f"round {planned.number:2}: {await rounds.play(planned)}", flush=True)
-            await load.end_changes_of_rights()
+            await load.finish_access_changes()
             await rounds.play(WITHOUT_FAULTS)
 
     def _all_rounds(self) -> Iterator[PlannedRound]:
-        """Yield the planned rounds, and then further ones for the scenario's minutes."""
+        """Yield the planned rounds of faults, then further ones for the scenario's ``minutes``."""
         yield from self.planned
         end = now() + 60 * self._scenario.run.minutes
         for further in self._schedule.after(self.planned[-1].number):
@@ -118,7 +121,7 @@ class Runner:
             Op.REVOKE: load.writes,
             Op.CLOSE: load.access,
         }
-        # A part of a scenario owes its share of the work.
+        # A run of only some rounds must reach a proportional part of the minimum counts.
         owed = {name: int(count * self._share) for name, count in self._scenario.minimums.items()}
         return Run(
             command=self._command,

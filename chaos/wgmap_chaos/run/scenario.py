@@ -1,4 +1,4 @@
-"""A scenario: the lab, workloads, faults and least work of a run, as a TOML file.
+"""A scenario: the lab, workloads, faults and minimum check counts of a run, as a TOML file.
 
 The built-in scenarios are in ``scenarios/``. An unknown key is an error that names it.
 """
@@ -29,7 +29,7 @@ GroupField = Annotated[
 
 
 class RunSection(Section):
-    """The lab."""
+    """The ``[run]`` table of a scenario: the seed, the duration and the size of the lab."""
 
     seed: int = 1
     engine: Annotated[Engine, Field(strict=False)] = Engine.EMBEDDED
@@ -91,7 +91,7 @@ class LoadSection(Section):
 
 
 class FaultsSection(Section):
-    """The rounds."""
+    """The ``[faults]`` table of a scenario: which faults are injected, and for how long."""
 
     # One round each; default: all. "kill the leader + both ends move" injects two, in this order.
     kinds: tuple[str, ...] = ()
@@ -109,7 +109,7 @@ class FaultsSection(Section):
 
 
 class Scenario(Section):
-    """The whole file. All checkers always run; ``minimums`` says how much each must check."""
+    """A scenario file. All checkers always run; ``minimums`` has the cases that each must see."""
 
     run: RunSection = RunSection()
     load: LoadSection = LoadSection()

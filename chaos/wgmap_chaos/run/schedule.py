@@ -1,4 +1,4 @@
-"""The rounds of a scenario. Each follows from the seed and its number alone, on any machine."""
+"""Plans which faults each round of a scenario injects, from the seed and the round's number."""
 
 import itertools
 import re
@@ -28,12 +28,14 @@ class PlannedRound:
 
     @property
     def name(self) -> str:
-        """The names of its faults."""
+        """The round's name, which joins the names of its faults."""
         return AND.join(kind.name for kind in self.kinds)
 
 
 class Schedule:
-    """An endless series of passes, each of which has every entry of ``faults.kinds`` once.
+    """The endless sequence of a scenario's rounds of faults.
+
+    It consists of passes, each of which has every entry of ``faults.kinds`` once.
 
     Attributes:
         length: The number of rounds in one pass.
@@ -42,7 +44,10 @@ class Schedule:
     """
 
     def __init__(self, scenario: Scenario) -> None:
-        """Raise ConfigError for an unknown fault, a pair that cannot be combined, or no fault."""
+        """Work out which of a scenario's faults can be injected in its lab on this machine.
+
+        Raises ConfigError for an unknown fault, two that cannot be combined, or if none is left.
+        """
         self._run = scenario.run
         self._faults = scenario.faults
         entries = [_parse(entry) for entry in self._faults.kinds]
@@ -55,7 +60,8 @@ class Schedule:
         lacks = {kind: _lack_of_lab(kind, self._run) or kind.missing() for kind in named}
         self.left_out = tuple(f"{kind.name} (needs {lack})" for kind, lack in lacks.items() if lack)
         self.kinds = [kind for kind in named if not lacks[kind]]
-        # What only the machine lacks keeps its number, so that the other rounds keep theirs.
+        # A fault that only this machine cannot inject keeps its round number, so that the others
+        # keep theirs.
         self._entries = [entry for entry in on_engine if all(map(self._fits_lab, entry))]
         self._partners = list(filter(self._fits_lab, map(catalogue.find, self._faults.partners)))
         self.length = len(self._entries)
@@ -67,7 +73,7 @@ class Schedule:
         return self._run.engine in kind.engines and not _lack_of_lab(kind, self._run)
 
     def round(self, number: int) -> PlannedRound:
-        """Return the round with a number, from 1."""
+        """Return the plan of the round with this number, counted from 1."""
         passes, position = divmod(number - 1, self.length)
         kinds = self._rng(f"pass {passes}").sample(self._entries, self.length)[position]
         rng = self._rng(f"round {number}")
@@ -78,12 +84,12 @@ class Schedule:
         return PlannedRound(number, kinds, hold_s, rng.getrandbits(64))
 
     def select(self, numbers: Sequence[int]) -> list[PlannedRound]:
-        """Return those of these rounds that this machine can play."""
+        """Return the plans of these rounds, except those that this machine cannot inject."""
         rounds = map(self.round, numbers)
         return [each for each in rounds if not any(kind.missing() for kind in each.kinds)]
 
     def after(self, number: int) -> Iterator[PlannedRound]:
-        """Yield the further rounds, without end."""
+        """Yield the rounds of faults after the one with this number, endlessly."""
         for later in itertools.count(number + 1):
             yield from self.select([later])
 
@@ -112,7 +118,7 @@ def _parse(entry: str) -> tuple[FaultType, ...]:
 
 
 def _lack_of_lab(kind: FaultType, run: RunSection) -> str:
-    """Name the part that a fault needs and a scenario's lab lacks, or return ""."""
+    """Name what a fault needs and the scenario's lab lacks, such as a NAT; "" if nothing."""
     nats = sum(group.kind is not Nat.FIREWALL for group in run.nat)
     for needed, present, things in (
         (kind.servers, run.servers, "servers"),

@@ -24,7 +24,7 @@ class Watch:
     """Polls all processes, and records exits and samples of their resource usage.
 
     It sees each start, and so it also gives wireguard-go the socket buffers that
-    docs/requirements.md asks for.
+    docs/deploy/requirements.md asks for.
     """
 
     def __init__(self, lab: Lab, record: Callable[[Record], None]) -> None:
@@ -33,7 +33,7 @@ class Watch:
         self._seen: dict[tuple[str, str], tuple[int, float]] = {}  # process -> pid, last seen
 
     async def run(self) -> None:
-        """Run until cancelled."""
+        """Poll the lab's processes and record exits and resource usage, until cancelled."""
         number = 0
         while True:
             pids = dict(self._processes())

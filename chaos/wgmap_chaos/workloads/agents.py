@@ -18,7 +18,7 @@ from wgmap_chaos.workloads.traffic import pairs
 async def make_contacts(
     lab: Lab, rate: float, rng: Random, record: Callable[[Attempt], None]
 ) -> None:
-    """Let agents without a flow forget and meet each other, ``rate`` times a second in all."""
+    """Tear down and set up tunnels between idle agents, ``rate`` times a second in total."""
     names = lab.agents_of(DEFAULT_TENANT) if rate else []
     busy = [{pair.source, pair.target} for pair in pairs(names)]
     for group in lab.file.groups:  # The flows of devices pass through any member.

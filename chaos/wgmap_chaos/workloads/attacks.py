@@ -35,7 +35,7 @@ from wgmap_chaos.workloads.lisp import as_authentication
 
 T = TypeVar("T")
 
-# The largest messages that servers accept (docs/protocol.md).
+# The largest messages that servers accept (docs/internals/protocol.md).
 MAX_PREFIXES = 64
 MAX_LOCATORS = 8
 MAX_QUESTIONS = 32
@@ -91,9 +91,10 @@ class Attacker:
     def __init__(
         self, knowledge: Knowledge, number: Callable[[int], int], churn_prefixes: int = MAX_PREFIXES
     ) -> None:
-        """``number(n)`` returns a choice from 0 to n - 1; n is at most 256.
+        """Create a hostile peer's message generator, with data keys derived from its name.
 
-        ``churn_prefixes`` is the size of each registration in a series of changes.
+        ``number(n)`` supplies its choices, from 0 to n - 1; n is at most 256. ``churn_prefixes`` is
+        the number of prefixes per registration in the attack that changes them rapidly.
         """
         self._churn_prefixes = churn_prefixes
         self.knowledge = knowledge
@@ -120,7 +121,7 @@ class Attacker:
     # Attacks
 
     def introduce(self, *, keeps_key: bool = False) -> Iterator[Datagram]:
-        """Register as an agent would, and have every victim notified."""
+        """Yield a normal registration, and lookups that make the servers notify each victim."""
         if not keeps_key:
             self.key = self._pick(list(self.secrets))
         yield self._register([self._home()], [self._locator()])
@@ -147,7 +148,7 @@ class Attacker:
         return self._pick(attacks)()
 
     def hide(self) -> Iterator[Datagram]:
-        """Try to outlive a revocation: register a mapping that differs from the agents' copy."""
+        """Yield a registration with another key, so that agents may miss the peer's revocation."""
         previous = self.key
         self.key = self._any_key()
         if self.key == previous:
@@ -175,7 +176,10 @@ class Attacker:
         yield Datagram(encode(message))
 
     def _false_proof(self) -> Iterator[Datagram]:
-        """Register a foreign endpoint with a cookie that is stolen, guessed, or of our endpoint."""
+        """Yield a registration of another host's endpoint, with a false proof of owning it.
+
+        The proof is a server's cookie that is stolen, guessed, or issued for our own endpoint.
+        """
         target = Endpoint(self._pick(self.knowledge.foreign_endpoints), DATA_PORT)
         guessed = Proof(target, bytes(8), bytes(8))
         redirected = [proof._replace(endpoint=target) for proof in self.proofs]
@@ -189,7 +193,7 @@ class Attacker:
         yield from self._odd_lookup()
 
     def _churn(self) -> Iterator[Datagram]:
-        """Change prefixes faster than servers notify of it, while one of them stays."""
+        """Yield registrations that change all prefixes but one faster than servers can notify."""
         yield from self.introduce()
         for _ in range(self._pick((3, CHURN))):
             prefixes = [self._home(), *self._new_hosts(self._churn_prefixes - 1)]
@@ -251,7 +255,7 @@ class Attacker:
         return MapRequest(nonce, (self.knowledge.control,), records)
 
     def _forged(self, record: Record) -> Record:
-        """Sometimes fill in the fields of a record that only servers may set."""
+        """Return a mapping record, at times with forged fields that only servers may set."""
         if self._number(4) != 1:
             return record
         seen = [other.peer_id for message in self._notifications for other in message.records[:1]]
@@ -269,7 +273,7 @@ class Attacker:
         return SyncToken(incarnation, number, since).xtr()
 
     def _locator(self) -> Locator:
-        """Return a locator at its own address, with the port that it can prove."""
+        """Return a locator with the attacker's real address, and the port that a server saw."""
         proven_port = self.proofs[-1].endpoint.port if self.proofs else DATA_PORT
         return Locator(self.knowledge.underlay, proven_port, self.key)
 

@@ -1,4 +1,4 @@
-"""Runs workloads beside the rounds, at a pace that the machine can bear."""
+"""Runs workloads in the background of the rounds, throttled to the available CPU."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine
@@ -28,7 +28,7 @@ async def running(*work: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
 
 
 class Pace:
-    """The share of a scenario's rates at which the heavy workloads run.
+    """The fraction of a scenario's rates at which the heavy workloads run.
 
     It follows the CPU's use by additive increase and multiplicative decrease. A lighter load makes
     no run easier to pass, because the checkers demand counts.
@@ -38,14 +38,14 @@ class Pace:
         self.share = 1.0
 
     def follow(self, cpu_percent: float) -> None:
-        """Adapt the share to one reading."""
+        """Adjust the workloads' rate to one reading of the CPU load."""
         if cpu_percent > MAX_CPU_PERCENT:
             self.share = max(MIN_SHARE, self.share * DECREASE)
         else:
             self.share = min(1.0, self.share + INCREASE)
 
     async def run(self, record: Callable[[Load], None]) -> None:
-        """Follow the machine until cancelled."""
+        """Sample the CPU load and adjust the workloads' rate, until cancelled."""
         cpus = psutil.Process().cpu_affinity()
         while True:
             percents = await asyncio.to_thread(psutil.cpu_percent, SAMPLE_INTERVAL_S, percpu=True)

@@ -35,7 +35,7 @@ def through_wgmap_ms(source: AgentEntry, target: AgentEntry) -> float | None:
 
 
 def by_hand_ms(names: NamesByHand, source: AgentEntry, target: AgentEntry) -> float | None:
-    """Return the same time with dnsmasq and WireGuard configured by hand."""
+    """Return the time from a DNS query to the ping reply, with dnsmasq and static WireGuard."""
     for address in (names.resolver.address, target.underlay[0]):
         discover_neighbour(source.netns, address)
     return _first_reply_ms(source.netns, names.resolver, f"{target.name}.{DOMAIN}")

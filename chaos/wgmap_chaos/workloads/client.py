@@ -55,17 +55,17 @@ class Identity:
 
     @property
     def control(self) -> IPv6Address:
-        """Its address in the control tunnels."""
+        """The client's address in the control tunnels."""
         return control_address(CONTROL_PREFIX, self.key.public)
 
     @property
     def prefix(self) -> IPNetwork:
-        """The prefix that it may register."""
+        """The overlay prefix that the client may register."""
         return host_prefix(self.eid)
 
 
 class SimulatedClient:
-    """One client. Each call returns its record for the history."""
+    """A simulated LISP client. Each call returns its record for the history."""
 
     def __init__(
         self,
@@ -119,7 +119,10 @@ class SimulatedClient:
     # Calls
 
     async def register(self, prefixes: Sequence[IPNetwork] = ()) -> Call:
-        """Register the next number, by default for its EID alone."""
+        """Send a Map-Register with the next sequence number, and return the call's record.
+
+        By default it registers only the client's EID.
+        """
         prefixes = prefixes or [self.identity.prefix]
         self._last_number += 1
         number = self._last_number
@@ -144,7 +147,10 @@ class SimulatedClient:
         return call.model_copy(update={**fields, "result": message.nonce})
 
     async def ask(self, target: Identity, op: Op, only: str | None = None) -> Call:
-        """Look up or refresh a client's EID; ``only`` restricts the request to one server."""
+        """Look up another client's EID, and return the call's record for the history.
+
+        ``Op.REFRESH`` asks for a linearizable read. ``only`` restricts the request to one server.
+        """
         nonce, request = self._lisp.lookup(
             target.eid, refresh=op is Op.REFRESH, subscribe=True, tenant=target.tenant
         )
@@ -255,7 +261,7 @@ class SimulatedClient:
 
 
 def shown(records: Sequence[Record]) -> int:
-    """Return the number of the registration that an answer shows, 0 for none."""
+    """Return the registration's sequence number (its locator's port) in a Map-Reply; 0 if none."""
     ports = [
         locator.port
         for record in records[:1]  # The others have no ports.

@@ -14,7 +14,7 @@ from typing import Any
 from wgmap.cli.api_client import Client
 from wgmap.clock import now
 from wgmap.errors import UnavailableError
-from wgmap_agent.tenants.machine_rules import COUNTERS
+from wgmap_agent.shared_gateway.machine_rules import COUNTERS
 from wgmap_chaos.history.records import Flow, Record, Usage
 from wgmap_chaos.lab import shell
 from wgmap_chaos.lab.etcd.certificates import AUTHORITY, Authority
@@ -38,7 +38,7 @@ READINGS_PER_S = 0.2
 async def served(
     lab: Lab, rate: float, record: Callable[[Record], None]
 ) -> AsyncIterator[list[Course]]:
-    """Set up gateway and tenant if the lab has bare hosts, and yield the courses of its flows.
+    """Set up the shared gateway and its tenant if the lab has spare hosts, and yield their flows.
 
     The servers' API must be open. Raises WgmapError.
     """

@@ -21,7 +21,7 @@ _UNREACHABLE = re.compile(r"(Host|Address) [Uu]nreachable")
 
 
 class FirstReply(NamedTuple):
-    """The first reply of a probe, and the fate of the packets sent before the answered one."""
+    """The time until the first ping reply, and how many earlier pings were lost or overtaken."""
 
     after_ms: float  # from the first packet to the first reply
     lost: int = 0  # earlier packets that were never answered
@@ -29,7 +29,7 @@ class FirstReply(NamedTuple):
 
 
 def probe(source: AgentEntry, target: AgentEntry) -> FirstReply | None:
-    """Ping every INTERVAL_MS, like an application that retries; None after TIMEOUT_S."""
+    """Ping an agent every INTERVAL_MS; return the first reply's timing, None after TIMEOUT_S."""
     count = int(TIMEOUT_S * 1e3 / INTERVAL_MS)
     options = ("-i", str(INTERVAL_MS / 1e3), "-c", str(count), "-W", "1")
     with ping(source.netns, str(target.eids[0]), *options) as lines:
@@ -37,7 +37,10 @@ def probe(source: AgentEntry, target: AgentEntry) -> FirstReply | None:
 
 
 def parse_replies(lines: Iterable[str]) -> FirstReply | None:
-    """Read ping's output only until the fate of the first packets is known."""
+    """Return the first reply's delay and the losses before it, from ping's output; None if none.
+
+    Stops reading as soon as each earlier ping is answered or counts as lost.
+    """
     first: int | None = None
     after_ms = 0.0
     missing: set[int] = set()

@@ -33,7 +33,7 @@ class Rates:
 
 
 def identity(number: int, tenants: Sequence[int]) -> Identity:
-    """Return a new client's identity. The tenants take turns, and all have the same EIDs."""
+    """Return a new client's identity. Tenants are assigned round robin, and reuse the same EIDs."""
     offset, turn = divmod(number, len(tenants))
     underlay = FIRST_UNDERLAY + number % 200
     return Identity(f"l{number}", FIRST_EID + offset, underlay, tenant=tenants[turn])
@@ -55,7 +55,7 @@ class Fleet:
         self._stopped = asyncio.Event()
 
     def add(self, client: SimulatedClient) -> None:
-        """Let a client take part."""
+        """Add a simulated client to the workload."""
         self.clients.append(client)
 
     @property
@@ -108,11 +108,11 @@ class Fleet:
     async def _ask(self, op: Op) -> Call:
         target = self._target().identity
         askers = self.clients[: self._rates.askers]
-        strangers = [asker for asker in askers if asker.identity.tenant != target.tenant]
-        neighbours = [asker for asker in askers if asker not in strangers]
-        if strangers and self._rng.random() < TRESPASS_SHARE:
-            return await self._rng.choice(strangers).ask(target, Op.TRESPASS)
-        return await self._rng.choice(neighbours).ask(target, op)
+        other_tenants = [asker for asker in askers if asker.identity.tenant != target.tenant]
+        same_tenant = [asker for asker in askers if asker not in other_tenants]
+        if other_tenants and self._rng.random() < TRESPASS_SHARE:
+            return await self._rng.choice(other_tenants).ask(target, Op.TRESPASS)
+        return await self._rng.choice(same_tenant).ask(target, op)
 
     def _target(self) -> SimulatedClient:
         if self.retired and self._rng.random() < RETIRED_SHARE:

@@ -57,7 +57,7 @@ class FlowRecord:
 
     @property
     def longest_way_out_gap_s(self) -> float:
-        """The same as ``longest_gap_s``, measured at the far end; for a ``OneWayFlow``."""
+        """The longest gap between arrivals at the destination; for a ``OneWayFlow``."""
         return self._longest_gap_s(self.echoed)
 
     def _longest_gap_s(self, arrivals: dict[int, float]) -> float:

@@ -1,4 +1,4 @@
-"""Observes whether the servers name the member with the group's address as its holder."""
+"""Checks that the servers report the member with the floating address as the group's holder."""
 
 import asyncio
 from collections.abc import Callable
@@ -12,7 +12,7 @@ SAMPLE_INTERVAL_S = 2.0
 
 
 async def observe_holder(lab: Lab, record: Callable[[Attempt], None]) -> None:
-    """Run until cancelled, if the lab has a group."""
+    """Record whether the servers report the right active member of the group, until cancelled."""
     while lab.plan.group:
         begun = now()
         owners = await asyncio.to_thread(lab.floating.owners)

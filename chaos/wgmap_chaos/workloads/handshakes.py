@@ -1,6 +1,7 @@
-"""Counts the handshakes of data tunnels that WireGuard had to repeat.
+"""Counts the handshake initiations of data tunnels that WireGuard had to retransmit.
 
-A lost handshake costs 5 s on any machine, so this count shows what a slow machine does not explain.
+A lost handshake costs 5 s on any machine, so this count reveals delays that a slow machine does not
+explain.
 """
 
 import asyncio
@@ -38,13 +39,13 @@ _HAS_ITS_LENGTH = (
 
 
 class Initiations:
-    """Recognises repetitions among the packets that one host sends."""
+    """Detects retransmitted WireGuard initiations among the packets that one host sends."""
 
     def __init__(self) -> None:
         self._sent_at: dict[bytes, float] = {}  # by destination address and both ports
 
     def is_repetition(self, packet: bytes, at: float) -> bool:
-        """Take an IP packet with the length of an initiation, and the time of its sending."""
+        """Return whether an IP packet, sent at this time, retransmits a WireGuard initiation."""
         header = packet[:-_UDP_BYTES]
         udp = packet[-_UDP_BYTES:]
         destination = header[16:] if len(header) == 20 else header[24:]
@@ -60,7 +61,7 @@ class Initiations:
 
 @contextmanager
 def counted(lab: Lab, record: Callable[[RepeatedHandshake], None]) -> Iterator[None]:
-    """Record the repetitions of all agents, gateways and devices during the block."""
+    """Record the retransmitted handshakes of all agents, gateways and devices during the block."""
     loop = asyncio.get_running_loop()
 
     def read(name: str, sniffer: socket.socket, initiations: Initiations) -> None:

@@ -1,7 +1,7 @@
 """Hostile peers, one after another: each is enrolled, attacks for a while, and is revoked.
 
 They have real control tunnels, and WireGuard sessions with the agents that carry no packets.
-Meanwhile the data devices of the agents are dumped, to record their entries for these peers.
+Meanwhile the agents' WireGuard data interfaces are dumped, to record their entries for these peers.
 """
 
 import asyncio
@@ -70,7 +70,7 @@ class HostileClient(SimulatedClient):
         self._probe = Probe(identity.control)
 
     async def send(self, datagrams: Iterable[Datagram], rate: float) -> None:
-        """Send datagrams to one server, ``rate`` per second; copies count as one."""
+        """Send attack datagrams to a random server, ``rate`` distinct ones per second."""
         tunnel = self._rng.choice(list(self._tunnels.values()))
         # Later attacks carry the cookie, also to other servers and after it has expired.
         self._send(self._probe.encode(tunnel.server.key), tunnel.server.endpoint)
@@ -99,7 +99,7 @@ class HostileClient(SimulatedClient):
 
 
 class HostilePeers:
-    """Runs one hostile peer after another, and dumps the agents' data devices."""
+    """Runs one hostile peer after another, and dumps the agents' WireGuard data interfaces."""
 
     def __init__(
         self,
@@ -110,7 +110,11 @@ class HostilePeers:
         record: Callable[[Record], None],
         churn_prefixes: int = MAX_PREFIXES,
     ) -> None:
-        """``netns`` is the namespace of the simulated clients. See ``Attacker`` for the churn."""
+        """Prepare the workload of hostile peers, which will run in the namespace ``netns``.
+
+        ``churn_prefixes`` is the number of prefixes per registration in the attack that changes
+        them rapidly.
+        """
         self._churn_prefixes = churn_prefixes
         self._lab = lab
         self._netns = netns
@@ -136,7 +140,7 @@ class HostilePeers:
             self._client.set_servers(servers)
 
     def is_under_way(self) -> bool:
-        """Return whether the first peer has had a session, which faults could prevent for all."""
+        """Return whether the first hostile peer has had a WireGuard session with an agent."""
         return self._is_under_way
 
     def stop(self) -> None:
@@ -210,7 +214,7 @@ class HostilePeers:
         )
 
     async def _record_revocation(self, client: HostileClient) -> None:
-        """Find the number of a peer's revocation at any server, and record the peer."""
+        """Wait until a server lists a hostile peer's revocation, and record it in the history."""
         name = client.identity.name
         numbers: dict[str, int] = {}
         for server in itertools.cycle(self._lab.server_names):
@@ -230,9 +234,9 @@ class HostilePeers:
         self._record(peer)
 
     async def _get_first_session(self, client: HostileClient, rate: float, rng: Random) -> None:
-        """Behave well until an agent has a session with the peer.
+        """Behave like an honest peer until an agent has a WireGuard session with it.
 
-        Attacks can rule that out: they use up the peer's nonces and shares, and change its key.
+        Attacks can prevent that: they use up the peer's nonces and quotas, and change its key.
         """
         for _ in range(CONNECT_ROUNDS):
             await client.send(client.attacker.introduce(keeps_key=True), rate)
@@ -241,13 +245,17 @@ class HostilePeers:
                 return
 
     async def _connect(self, client: HostileClient, rng: Random) -> None:
-        """Establish a session with each agent: one that has none keeps asking the servers."""
+        """Complete a WireGuard handshake between the hostile peer and each agent.
+
+        An agent without a session would keep asking the servers about the peer.
+        """
         attacker = client.attacker
         identity = replace(client.identity, key=attacker.secrets[attacker.key])
         devices = self._devices.values()
         with closing(SimulatedClient(identity, self._netns, devices, rng, lambda _: None)) as data:
             for _ in range(CONNECT_TRIES):
-                # The device drops this packet for its source address, but it confirms the session.
+                # WireGuard drops this packet because of its source address, but it confirms the
+                # session.
                 data.broadcast(b"")
                 await asyncio.sleep(CONNECT_INTERVAL_S)
         await self._dump_all()
@@ -255,7 +263,7 @@ class HostilePeers:
     async def _change(
         self, rng: Random, op: Op, name: str, path: str, body: dict[str, object]
     ) -> None:
-        """Repeat a request until it succeeds."""
+        """Retry an admin API request until it succeeds."""
 
         def request(client: Client) -> None:
             client.change("POST", path, body or ())
@@ -263,10 +271,10 @@ class HostilePeers:
         attempt = partial(operate, self._lab, rng, op, name, request)
         await insist(attempt, self._record)
 
-    # Devices
+    # The agents' WireGuard interfaces
 
     async def dump_devices(self) -> None:
-        """Record the devices of the agents that the peers can meet, until cancelled."""
+        """Record the WireGuard peers of the agents that are under attack, until cancelled."""
         while True:
             await self._dump_all()
             await asyncio.sleep(DUMP_INTERVAL_S)
@@ -279,7 +287,7 @@ class HostilePeers:
         argv = shell.inside(agent.netns, ["wg", "show", agent.data_interface, "dump"])
         last_revocation = _saved_revocation(agent)
         at = now()
-        with suppress(LabError):  # a fault has removed the device
+        with suppress(LabError):  # a fault has removed the interface
             text = await asyncio.to_thread(shell.run, argv, timeout_s=DUMP_TIMEOUT_S)
             device, *peers = (line.split("\t") for line in text.splitlines())
             self._learn(agent, device)
@@ -326,7 +334,7 @@ class HostilePeers:
 
 
 def _saved_revocation(agent: AgentEntry) -> int:
-    """Return the number up to which an agent's disk knows all revocations."""
+    """Return the sequence number of the last revocation that an agent has saved to disk."""
     with suppress(OSError, ValueError):  # A fault has removed or emptied the file.
         return json.loads((agent.state_dir / STATE).read_bytes())["revocation"] or 0
     return 0

@@ -1,4 +1,4 @@
-"""False and replayed WireGuard initiations, as anybody on the Internet can send them to a gateway.
+"""Forged and replayed WireGuard initiations, as anybody on the Internet can send to a gateway.
 
 Record a device's next initiation, and send it again from elsewhere::
 
@@ -48,7 +48,7 @@ _MAX_BEHIND_S = 0.1  # After a longer stall, a flood skips what it has missed.
 
 
 class Kind(StrEnum):
-    """How far a gateway must read a false initiation; each costs it more than the one before."""
+    """How far a gateway processes a forged initiation; each kind costs more than the last."""
 
     WRONG_MAC = "wrong-mac"
     NO_CONTENT = "no-content"  # the right MAC over random bytes
@@ -64,7 +64,7 @@ class FloodReport:
 
 
 def false_initiations(kind: Kind, gateway: PublicKey) -> Iterator[bytes]:
-    """Yield false initiations for ever."""
+    """Yield forged WireGuard initiations endlessly."""
     forger = noise.Forger(gateway)
     while True:
         match kind:

@@ -33,7 +33,7 @@ def second_fragment(source: IPv6Address, target: IPv6Address, number: int, data:
 
 
 def payload(packet: bytes) -> tuple[int, bytes] | None:
-    """Return the source port and the data of such a packet; None for anything else."""
+    """Return the source port and the payload of an IPv6 UDP packet; None for any other packet."""
     if len(packet) < _IPV6.size + _UDP.size or packet[0] >> 4 != 6 or packet[6] != _NEXT_UDP:
         return None
     port, _, length, _ = _UDP.unpack_from(packet, _IPV6.size)

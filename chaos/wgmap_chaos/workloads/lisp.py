@@ -46,10 +46,10 @@ class LispClient:
     def __init__(
         self, address: IPv6Address, nonces: Iterator[int], max_register_nonce: int
     ) -> None:
-        """``address`` is the peer's control address, and ``nonces`` supplies those of lookups.
+        """Create the LISP client of the peer with this address in the control tunnels.
 
-        A Map-Notify up to ``max_register_nonce`` answers a registration. Servers give their
-        notifications large random nonces.
+        ``nonces`` supplies the nonces of lookups. A Map-Notify with a nonce up to
+        ``max_register_nonce`` acknowledges a registration; any other is a notification.
         """
         self._address = address
         self._nonces = nonces
@@ -98,18 +98,21 @@ class LispClient:
 
 
 class Probe:
-    """One peer's probe of an endpoint, which may be sent to any server."""
+    """A STUN-like request that asks a map server for the sender's public endpoint and a cookie."""
 
     def __init__(self, control_address: IPv6Address) -> None:
         self._salt = secrets.token_bytes(nat_probe.SALT_BYTES)
         self._nonce = nat_probe.peer_nonce(control_address.packed, self._salt)
 
     def encode(self, server: PublicKey) -> bytes:
-        """Return the datagram for the server with this control key."""
+        """Return the STUN-like request as a datagram for the server with this control key."""
         return nat_probe.probe(nat_probe.mac_key(server), self._nonce)
 
     def read(self, data: bytes) -> Proof | None:
-        """Return the proof in an answer; None if the datagram is no answer to this probe."""
+        """Return the endpoint that a server saw, with the cookie that proves it, from its answer.
+
+        Returns None if the datagram is no answer to this request.
+        """
         reflection = nat_probe.read(data, self._nonce)
         if reflection is None:
             return None
@@ -117,7 +120,7 @@ class Probe:
 
 
 def as_authentication(proofs: Iterable[Proof]) -> Authentication:
-    """Return the authentication field of a Map-Register that carries these proofs."""
+    """Return a Map-Register's authentication field with the cookies that prove its endpoints."""
     return Authentication(data=nat_probe.encode_proofs(proofs))
 
 

@@ -44,7 +44,10 @@ def handshake(source: AgentEntry, target: AgentEntry) -> int:
 
 @asynccontextmanager
 async def flowing(source: AgentEntry, target: AgentEntry) -> AsyncIterator[FlowRecord]:
-    """Run a flow that is steady on the best path when the block starts; raises LabError."""
+    """Run a UDP test flow between two agents during the block; raises LabError.
+
+    The block starts once packets pass steadily on the best path that the agents' NATs allow.
+    """
     async with Flow(source.netns, target.netns, target.eids[0], linger_s=0.2) as flow:
         await wait_for_path(source, target, best_path(source.nat, target.nat))
         await steady(flow.record)

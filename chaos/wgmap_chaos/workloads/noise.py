@@ -87,7 +87,7 @@ def _nonce(number: int) -> bytes:
 
 
 class _State:
-    """The chaining key and the hash that both sides compute alike."""
+    """The Noise handshake state: the chaining key and the hash, which both sides compute alike."""
 
     def __init__(self, responder: PublicKey, ephemeral: bytes) -> None:
         """Begin with the responder's key and the initiator's ephemeral one."""
@@ -106,13 +106,13 @@ class _State:
         return ChaCha20Poly1305(key)
 
     def seal(self, shared: bytes, plain: bytes) -> bytes:
-        """Encrypt a field."""
+        """Encrypt a field of a handshake message."""
         sealed = self.key(shared).encrypt(bytes(12), plain, self.hash)
         self.hash = _hash(self.hash, sealed)
         return sealed
 
     def open(self, shared: bytes, sealed: bytes) -> bytes:
-        """Decrypt a field; raises NoiseError."""
+        """Decrypt a field of a handshake message; raises NoiseError."""
         try:
             plain = self.key(shared).decrypt(bytes(12), sealed, self.hash)
         except InvalidTag as error:
@@ -163,7 +163,7 @@ class Handshake:
     index: int = field(default_factory=lambda: int.from_bytes(os.urandom(4)))
 
     def __post_init__(self) -> None:
-        """Make the message."""
+        """Build the handshake initiation message."""
         self._static = _KeyPair(X25519PrivateKey.from_private_bytes(self.own.reveal()))
         self._ephemeral = _KeyPair(X25519PrivateKey.generate())
         self._state = _State(self.peer, self._ephemeral.public)
@@ -174,7 +174,7 @@ class Handshake:
         self.repeat(self.at, self.index)
 
     def repeat(self, at: float, index: int) -> None:
-        """Replace the message by a later one.
+        """Rebuild the initiation with a later timestamp.
 
         It keeps the ephemeral key, so it is nearly free for us, and as costly as any for the peer.
         """
@@ -186,7 +186,7 @@ class Handshake:
         self.message = head + _mac(self.peer, head) + bytes(MAC_BYTES)
 
     def finish(self, response: bytes) -> Session:
-        """Read the response; raises NoiseError."""
+        """Process the handshake response, and return the session; raises NoiseError."""
         if len(response) != RESPONSE_BYTES or response[0] != RESPONSE:
             raise NoiseError("no response")
         peer_index, index = struct.unpack_from("<II", response, 4)
@@ -204,7 +204,7 @@ class Handshake:
         return Session(self.index, peer_index, sending, receiving)
 
     def answer(self, initiation: bytes, index: int) -> "Answered":
-        """Do the same as ``answer`` in a third of the time, by using our ephemeral key again."""
+        """Respond to an initiation in a third of the usual time, by reusing our ephemeral key."""
         return _answer(self._static, self._ephemeral, initiation, index)
 
 
@@ -212,7 +212,7 @@ class Forger:
     """Makes initiations without a private key, for which a responder's public key is enough."""
 
     def __init__(self, peer: PublicKey) -> None:
-        """All messages share an ephemeral key, which makes them cheap only for us."""
+        """Prepare to forge initiations for one WireGuard peer, all with the same ephemeral key."""
         self._peer = peer
         ephemeral = _KeyPair(X25519PrivateKey.generate())
         self._ephemeral = ephemeral.public
@@ -220,7 +220,10 @@ class Forger:
         self._static_cipher = self._state.key(ephemeral.shared_with(peer))
 
     def naming(self, key: bytes) -> bytes:
-        """Return an initiation that names a public key, and fails only at its timestamp."""
+        """Return a forged initiation that claims to come from this public key.
+
+        The receiver rejects it only at the last step, when it decrypts the timestamp.
+        """
         return self._message(self._static_cipher.encrypt(bytes(12), key, self._state.hash))
 
     def without_content(self) -> bytes:

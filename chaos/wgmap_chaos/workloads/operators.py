@@ -25,7 +25,7 @@ NOT_APPLIED = "not done: no quorum"
 
 
 class Operators:
-    """Performs one operation after another, at random times."""
+    """Performs enrolments, revocations and backups one after another, at random times."""
 
     def __init__(
         self,
@@ -35,7 +35,7 @@ class Operators:
         rng: Random,
         record: Callable[[Call], None],
     ) -> None:
-        """``new_client`` creates the simulated client with a given number."""
+        """Prepare the operators' workload; ``new_client(n)`` creates the n-th client to enrol."""
         self._lab = lab
         self._fleet = fleet
         self._new_client = new_client
@@ -90,7 +90,7 @@ class Operators:
 
 
 async def insist(attempt: Callable[[], Awaitable[Call]], record: Callable[[Call], None]) -> Call:
-    """Repeat an operation until it succeeds, and return that call."""
+    """Retry an admin operation until it succeeds, and return the record of that call."""
     while True:
         call = await attempt()
         record(call)

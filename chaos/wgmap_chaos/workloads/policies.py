@@ -57,7 +57,10 @@ class Policies:
     """Changes the policy, and probes two ports along each flow: TOGGLED_PORT and FORBIDDEN_PORT."""
 
     def __init__(self, lab: Lab, rate: float, rng: Random, recorder: Recorder) -> None:
-        """``rate``: probes of TOGGLED_PORT per second. With 0 or no flows, there is no policy."""
+        """Plan the test flows that try an always forbidden port, and one that opens and closes.
+
+        ``rate`` is packets per second to the latter. With 0 or no flows, no policy is applied.
+        """
         self._lab = lab
         self._rng = rng
         self._recorder = recorder
@@ -97,7 +100,7 @@ class Policies:
                 return
 
     def stop(self) -> None:
-        """Begin no further change."""
+        """Start no further policy change."""
         self._stopped.set()
 
     def _is_in_force(self, change: Call) -> bool:
@@ -115,7 +118,7 @@ class Policies:
         return not self._stopped.is_set()
 
     def _text(self, op: Op) -> str:
-        """Return a policy with a new ETag, in which the port is open or closed."""
+        """Return the text of a policy that allows or blocks TOGGLED_PORT; each text is unique."""
         flow_ports = f"udp/{DATA_PORTS[0]}-{DATA_PORTS[-1]}"
         text = f"# Number {next(self._serials)}\n"
         text += rule("workloads", EVERYBODY, EVERYBODY, ["icmp", flow_ports])
@@ -124,7 +127,7 @@ class Policies:
         return text
 
     async def _change(self, op: Op) -> Call:
-        """Repeat a change until it succeeds."""
+        """Retry a policy change until it succeeds."""
         body = {"text": self._text(op)}
 
         def request(client: Client) -> None:

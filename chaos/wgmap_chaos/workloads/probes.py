@@ -38,7 +38,7 @@ WARM_TRIES = 20
 
 
 class Plan(NamedTuple):
-    """The worker's parameters."""
+    """The parameters of the worker process that runs the probe clients."""
 
     netns: str
     out: str  # the path of its history file
@@ -47,10 +47,10 @@ class Plan(NamedTuple):
 
 
 class Probes:
-    """The parent's handle on the worker."""
+    """The parent's handle on the worker process that runs the probe clients."""
 
     def __init__(self, running: worker.Worker) -> None:
-        """Use ``start``."""
+        """Do not call this directly; ``start`` creates the worker and its handle."""
         self._worker = running
 
     @classmethod
@@ -69,7 +69,7 @@ class Probes:
         )
 
     async def end(self) -> None:
-        """Stop the worker, which completes its history. Raises LabError."""
+        """Stop the probe clients' process, which finishes writing its records. Raises LabError."""
         await self._worker.end()
 
 
@@ -77,7 +77,10 @@ class Probes:
 
 
 def identities() -> list[Identity]:
-    """Return the probes with new keys: askers, then looked-up peers, then registrars."""
+    """Return new identities for the clients that measure outages.
+
+    First come those that send lookups, then those that are looked up, then those that register.
+    """
     return [
         Identity(f"p{number}", FIRST_EID + number, FIRST_UNDERLAY + number % 200)
         for number in range(ASKERS + ASKED + REGISTRARS)
@@ -85,7 +88,7 @@ def identities() -> list[Identity]:
 
 
 class Metronome:
-    """Begins calls at fixed intervals."""
+    """Starts probe calls at fixed intervals, without waiting for earlier ones."""
 
     def __init__(self, record: Callable[[Record], None]) -> None:
         self._record = record
@@ -170,7 +173,7 @@ def _servers(line: bytes) -> list[ServerEndpoint]:
 
 
 def main() -> None:
-    """Run the process."""
+    """Run the worker process of the probe clients."""
     plan = Plan(*worker.begin())
     with Recorder(Path(plan.out)) as recorder:
         asyncio.run(work(plan, recorder.add))

@@ -34,7 +34,11 @@ async def polling(read: Callable[[], None], rate: float) -> None:
 
 
 async def query_names(lab: Lab, rate: float, record: Callable[[Record], None]) -> None:
-    """Let the ends of flows resolve each other. Other queries would forestall first contacts."""
+    """Keep resolving peers' DNS names on the agents' hosts, and record the answers.
+
+    Only hosts that share a test flow ask for each other, because a DNS query also sets up a tunnel,
+    which would spoil the tests of tunnel setup.
+    """
     flows = pairs(lab.agents_of(DEFAULT_TENANT)) + pairs(lab.agents_of(SIGNED_TENANT))
     forth = [(pair.source, pair.target) for pair in flows]
     in_turn = itertools.cycle(forth + [(target, source) for source, target in forth])
@@ -72,7 +76,7 @@ def _resolve(netns: str, name: str) -> tuple[str, ...] | None:
 
 
 async def follow_events(lab: Lab, rate: float, record: Callable[[Record], None]) -> None:
-    """Follow the cluster's feed, and continue at the next server with each request."""
+    """Poll the admin API's event feed at each server in turn, and record the events."""
     servers = itertools.cycle(lab.server_names)
     headers: dict[str, str] = {}
 

@@ -1,4 +1,4 @@
-"""Renewals of the signed tenant's certificates. They may cost no packet."""
+"""Renewals of the signed tenant's certificates, which must cause no packet loss."""
 
 import asyncio
 from base64 import b64decode
@@ -19,7 +19,7 @@ POLL_S = 1.0
 
 
 async def proof_problem(lab: Lab) -> str:
-    """Name a signed agent that does not prove its newest certificate; return "" if all do."""
+    """Name a signed agent that does not present its newest certificate; return "" if all do."""
     for name in lab.agents_of(SIGNED_TENANT):
         path = f"/v1/peers/{name}"
         views = await asyncio.gather(

@@ -1,6 +1,6 @@
-"""A thief with root on a map server, but without the signing key.
+"""An attacker with root on a map server, but without the signing key.
 
-The thief's hosts join with the server's own invitations. They check no certificate, so only a
+The attacker's hosts join with the server's own invitations. They check no certificate, so only a
 victim's agent can stop a packet. The functions raise WgmapError.
 """
 
@@ -19,19 +19,19 @@ UNSIGNED_PREFIX = "10.66.0.66/32"
 
 
 def impersonate(lab: Lab, victim: AgentEntry, host: BareHost) -> None:
-    """Give a peer's name and addresses to the thief's host, which is registered on return."""
+    """Give a peer's name and addresses to the attacker's host, which is registered on return."""
     _enrol(lab, host, {"name": victim.name, "replace": True})
 
 
 def add_unsigned(lab: Lab, host: BareHost) -> None:
-    """Enrol a host that trusts the servers: the control, against which the theft must work."""
+    """Enrol a host that trusts the servers: the control case, in which impersonation must work."""
     _enrol(lab, host, {"name": host.name, "prefixes": [UNSIGNED_PREFIX]})
 
 
 async def send_until_rejected(lab: Lab, victim: AgentEntry, flow: Flow) -> FlowRecord:
-    """Run a flow until the victim has rejected the thief's record, and for PACKETS more.
+    """Run a flow until the victim has rejected the forged mapping, and for PACKETS more.
 
-    A packet that arrives ends the wait too, so that the caller can report the theft.
+    A packet that arrives ends the wait too, so that the caller can report the interception.
     """
     record = flow.record
 
@@ -40,7 +40,7 @@ async def send_until_rejected(lab: Lab, victim: AgentEntry, flow: Flow) -> FlowR
         return bool(record.echoed or counters.get("record_rejected_unsigned"))
 
     async with flow:
-        await until_true(has_judged, f"{victim.name} judges the thief's record")
+        await until_true(has_judged, f"{victim.name} judges the attacker's record")
         end = len(record.sent) + PACKETS
         await until_true(lambda: len(record.sent) >= end, "further packets are sent")
     return record

@@ -27,7 +27,7 @@ class Pair(NamedTuple):
 
     @property
     def name(self) -> str:
-        """The name of its data flow."""
+        """The name of the data flow between the pair."""
         return f"{self.source}>{self.target} IPv{'46'[self.family]}"
 
 
@@ -49,7 +49,7 @@ def pairs(agents: list[str]) -> list[Pair]:
 
 
 def default_pairs(lab: Lab) -> list[Pair]:
-    """Return the default tenant's flows, of agents and two devices, each to another address."""
+    """Return the source and target of each test flow of the default tenant's agents and devices."""
     between_agents = pairs(lab.agents_of(DEFAULT_TENANT))
     if not lab.devices:
         return between_agents

@@ -65,7 +65,7 @@ class Tunnel:
             self._send(self._session.seal(packet), self.server.endpoint)
 
     def receive(self, datagram: bytes) -> bytes | None:
-        """Process a datagram from the server's endpoint; return any LISP message that it ends."""
+        """Process a datagram from the server; return any LISP message that it completes."""
         try:
             if datagram[:1] == bytes([RESPONSE]):
                 self._finish(datagram)

@@ -18,7 +18,7 @@ class Worker:
     """The parent's handle on a worker process."""
 
     def __init__(self, module: str, process: asyncio.subprocess.Process) -> None:
-        """Use ``start``."""
+        """Do not call this directly; ``start`` creates the worker and its handle."""
         self._module = module
         self._process = process
 
@@ -50,7 +50,7 @@ class Worker:
         self._process.stdin.write(json.dumps(value).encode() + b"\n")
 
     async def end(self) -> None:
-        """Close its input, and wait until it has written its files and exited. Raises LabError."""
+        """Close the worker's stdin, and wait until it has exited. Raises LabError."""
         assert self._process.stdin is not None, "a pipe"
         self._process.stdin.close()
         try:
@@ -66,7 +66,7 @@ class Worker:
 
 
 def begin() -> Any:
-    """Read this process's plan; no more input comes before ``answer``."""
+    """Read the worker's parameters from stdin; no more input comes before ``answer``."""
     return json.loads(sys.stdin.readline())
 
 

@@ -1,6 +1,6 @@
 """``python -m wgmap_cluster.admin --config FILE``; started by the supervisor.
 
-Ends with 0 after SIGTERM, 2 for a configuration that is wrong.
+The exit status is 0 after SIGTERM, and 2 for an invalid configuration.
 """
 
 import argparse
@@ -15,7 +15,6 @@ from wgmap.config import load
 from wgmap.daemon import collector, log
 from wgmap.daemon.signals import on_shutdown_signal
 from wgmap.errors import ExitCode, WgmapError, first_error
-from wgmap_cluster import capabilities, watchdog
 from wgmap_cluster.admin import metrics, recent
 from wgmap_cluster.admin.api.root import AdminApi
 from wgmap_cluster.admin.audit_journal import AuditJournal
@@ -24,6 +23,7 @@ from wgmap_cluster.admin.http.server import AdminServer
 from wgmap_cluster.admin.ports import Port
 from wgmap_cluster.admin.replica import Replica
 from wgmap_cluster.config import ServerConfig
+from wgmap_cluster.runtime import capabilities, watchdog
 from wgmap_cluster.stream.messages import SOCKET_NAME
 
 NICE = 5  # Lookups and the log take precedence over operators.

@@ -1,7 +1,7 @@
 """Writes each entry of the audit trail to this server's journal, whichever server made it.
 
-The entries come from the table, and a file has the number of the last one that was written. So a
-restart loses none, and a crash at most repeats a few.
+The entries come from the table, and a file has the number of the last entry written. So a restart
+loses no entry, and a crash at most repeats a few.
 """
 
 import asyncio
@@ -12,13 +12,13 @@ from typing import NoReturn
 import msgspec
 
 from wgmap.daemon.log import Log
-from wgmap_cluster import state_dir
+from wgmap_cluster.runtime import state_dir
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Audit
 
 FILE = "audit-position.json"  # in the state directory
 POLL_S = 1.0
-ENTRIES_PER_TURN = 100  # Then requests are served.
+ENTRIES_PER_BATCH = 100  # API requests are served between batches.
 _LOG = Log("audit")
 
 
@@ -28,10 +28,13 @@ class _Position(msgspec.Struct, frozen=True):
 
 
 class AuditJournal:
-    """Follows the audit trail from where the previous process stopped."""
+    """Copies audit entries to the server's journal, from where the previous process stopped."""
 
     def __init__(self, machine: Machine, directory: Path) -> None:
-        """Without a valid file in ``directory``, the whole trail is written."""
+        """Load the position of the last audit entry that was written to the journal.
+
+        Without a valid file in ``directory``, the whole audit trail will be written.
+        """
         self._machine = machine
         self._path = directory / FILE
         self._position = _Position()
@@ -39,27 +42,27 @@ class AuditJournal:
             self._position = msgspec.json.decode(self._path.read_bytes(), type=_Position)
 
     async def run(self) -> NoReturn:
-        """Write new entries until cancelled."""
+        """Write new audit entries to the server's journal until cancelled."""
         while True:
             await self.catch_up()
             await asyncio.sleep(POLL_S)
 
     async def catch_up(self) -> None:
-        """Write all new entries, and save the position."""
+        """Write all new audit entries to the server's journal, and save how far it got."""
         saved = self._position
-        while self._write_some():  # noqa: ASYNC110  # It works, and waits for nothing.
+        while self._write_batch():  # noqa: ASYNC110  # The sleep only yields between batches.
             await asyncio.sleep(0)
         if self._position != saved:
             text = msgspec.json.encode(self._position).decode()
             await asyncio.to_thread(state_dir.write, self._path, text, durable=False)
 
-    def _write_some(self) -> bool:
+    def _write_batch(self) -> bool:
         state = self._machine.state
         if state.cluster.restoring:
             return False
         trail = state.cluster.id + state.cluster.restored_from
         after = self._position.number if trail == self._position.trail else 0
-        rows = state.audit_trail(after).first(ENTRIES_PER_TURN)
+        rows = state.audit_trail(after).first(ENTRIES_PER_BATCH)
         for row in rows:
             _write(row)
             self._position = _Position(trail, row.number)

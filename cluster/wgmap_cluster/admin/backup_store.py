@@ -19,7 +19,7 @@ CHUNK_BYTES = 64 * 1024
 
 
 class Saved(NamedTuple):
-    """The facts that a new backup shows without a key."""
+    """The metadata of a saved backup that is readable without the decryption key."""
 
     summary: Summary
     is_encrypted: bool

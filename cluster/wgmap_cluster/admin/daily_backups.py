@@ -1,7 +1,8 @@
 """Each server's daily backups, in the folder ``backups`` of its state directory.
 
-The files are the only record: a backup is due unless the link ``latest`` leads to one that is less
-than a day old and belongs to the current series. So a restart neither skips nor repeats a backup.
+The files are the only record: a backup is due unless the link ``latest`` leads to a backup that is
+less than a day old and belongs to the current series. So a restart neither skips nor repeats a
+backup.
 """
 
 import asyncio
@@ -13,10 +14,10 @@ from pathlib import Path
 
 from wgmap.daemon.log import Log
 from wgmap.errors import WgmapError
-from wgmap_cluster import state_dir
 from wgmap_cluster.admin import backup, backup_store
 from wgmap_cluster.admin.health import MIN_FREE_BYTES
 from wgmap_cluster.config import ServerConfig
+from wgmap_cluster.runtime import state_dir
 from wgmap_cluster.state.machine import Machine
 
 INTERVAL_S = 86400
@@ -27,12 +28,15 @@ _LOG = Log("admin.backup")
 
 
 class DailyBackups:
-    """Writes a backup whenever one is due, and deletes the oldest."""
+    """Writes the daily backup when it is due, and deletes the oldest backups."""
 
     def __init__(
         self, config: ServerConfig, machine: Machine, is_current: Callable[[], bool]
     ) -> None:
-        """``is_current`` returns whether a quorum confirms the state of ``machine``."""
+        """Prepare the daily backups of ``machine``'s state into the server's state directory.
+
+        ``is_current`` returns whether a quorum confirms that state.
+        """
         self._server = config.server
         self._settings = config.backup
         self._machine = machine
@@ -51,20 +55,20 @@ class DailyBackups:
             await asyncio.sleep(CHECK_S)
 
     async def take_if_due(self, time: datetime) -> None:
-        """Take a backup if one is due and the state is whole. Raises OSError, WgmapError."""
+        """Take a backup if one is due and the state is complete. Raises OSError, WgmapError."""
         state = self._machine.state
         is_whole = state.cluster.id and not state.cluster.restoring and self._is_current()
         if not is_whole or not self._is_due(time):
             return
         encryption = backup.load_encryption(self._server, self._settings.encrypt_to)
         wall = time.isoformat(timespec="seconds")
-        pieces = backup.write(state, self._machine.index, wall, self._server.name, encryption)
+        chunks = backup.write(state, self._machine.index, wall, self._server.name, encryption)
         path = self._folder / f"{time:%Y-%m-%dT%H%M%SZ}-{self._series()}.backup"
-        await asyncio.to_thread(self._store, path, pieces, time.timestamp())
+        await asyncio.to_thread(self._store, path, chunks, time.timestamp())
         _LOG.info("backup written", path=path)
 
     def _series(self) -> str:
-        """Return a label that changes with the cluster, a restore or the recipient."""
+        """Return the backup series: a label that changes with cluster, restore or recipient."""
         cluster = self._machine.state.cluster
         recipient = bytes(self._settings.encrypt_to or b"")
         kind = "encrypted" if recipient else "plain"
@@ -75,12 +79,12 @@ class DailyBackups:
         # The age is negative after a wrong clock has been set back.
         return abs(age_s) >= INTERVAL_S or not self._latest.resolve().stem.endswith(self._series())
 
-    def _store(self, path: Path, pieces: Iterable[bytes], unix_time: float) -> None:
+    def _store(self, path: Path, chunks: Iterable[bytes], unix_time: float) -> None:
         """Write a backup and make it the latest. Only then are older ones deleted."""
         self._folder.mkdir(mode=0o700, exist_ok=True)
         for unfinished in self._folder.glob(f".{_FILES}.*"):
             unfinished.unlink()
-        backup_store.save(path, self._while_room(pieces))
+        backup_store.save(path, self._while_space_is_left(chunks))
         os.utime(path, (unix_time, unix_time))
         link = path.with_name(f".{path.name}.link")
         link.symlink_to(path.name)
@@ -89,10 +93,10 @@ class DailyBackups:
         for old in others[self._settings.keep - 1 :]:
             old.unlink()
 
-    def _while_room(self, pieces: Iterable[bytes]) -> Iterator[bytes]:
-        """Yield the pieces, but raise WgmapError before they take the space that the log needs."""
-        for piece in pieces:
+    def _while_space_is_left(self, chunks: Iterable[bytes]) -> Iterator[bytes]:
+        """Yield a backup's chunks; raise WgmapError before they fill space reserved for the log."""
+        for chunk in chunks:
             free_bytes = state_dir.free_bytes(self._folder)
             if free_bytes is not None and free_bytes < MIN_FREE_BYTES:
                 raise WgmapError(f"the disk of {self._folder} is almost full; free some space")
-            yield piece
+            yield chunk

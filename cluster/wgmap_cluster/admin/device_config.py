@@ -1,21 +1,21 @@
-"""Derives the values of a device's file from the state. Its private key never reaches a server."""
+"""Derives a device's WireGuard config from the state. Its private key never reaches a server."""
 
 from ipaddress import ip_address
 
 from wgmap.addresses import HostPort
-from wgmap_cluster import device_file
-from wgmap_cluster.device_file import DeviceFile, FileView, Gateway
+from wgmap_cluster.peer_config import device_file
+from wgmap_cluster.peer_config.device_file import DeviceFile, FileView, Gateway
 from wgmap_cluster.state.rows import Peer
 from wgmap_cluster.state.state import State
 
 
 def render(device: Peer, state: State, endpoint: HostPort | None = None) -> str:
-    """Return the file with the ``values`` of a device, for clients that trust this server."""
+    """Return the text of a device's WireGuard config, for clients that trust this server."""
     return DeviceFile.model_validate(values(device, state, endpoint)).render()
 
 
 def values(device: Peer, state: State, endpoint: HostPort | None = None) -> FileView:
-    """Return the values for the file of a device that is not revoked.
+    """Return the values for the WireGuard config of a device that is not revoked.
 
     ``endpoint`` replaces the group's address, and its port if it has one.
     """

@@ -11,7 +11,10 @@ from wgmap_cluster.state.state import State
 
 
 def signing_problem(peer: Peer, state: State) -> str | None:
-    """Return the fault of a peer's certificate or proof, with its remedy, or None."""
+    """Return why a signed tenant's hosts reject a peer, with the remedy, or None.
+
+    This checks the peer's certificate, and the signed proof of its data key.
+    """
     if peer.revoked or not state.is_signed(peer.tenant):
         return None
     invite = f"run wgmap invite {peer.name} --replace"

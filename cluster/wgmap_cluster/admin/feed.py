@@ -1,7 +1,8 @@
 """Reads a feed of events (``state.events``) by positions, which are the same on every server.
 
-A *position* is an event's number in the feed, and a hash of the event and the cluster. So it does
-not fit another feed, a restored cluster, or a log that has lost its end and gone on differently.
+A *position* is an event's number in the feed, and a hash of the event and the cluster. So a
+position is invalid in another feed, in a restored cluster, and in a log that was truncated and has
+diverged.
 """
 
 from hashlib import blake2b
@@ -25,7 +26,7 @@ class Feed(NamedTuple):
     tenant: int | None
 
     def position(self, event: Event | None) -> str:
-        """Return the position after an event, or with None that of a feed without any."""
+        """Return the cursor from which a client resumes after an event; None is an empty feed."""
         cluster = self.state.cluster
         hashed: list[object] = [cluster.id, cluster.restored_from, self.tenant]
         number = 0
@@ -36,7 +37,7 @@ class Feed(NamedTuple):
         return f"{number}-{digest.hexdigest()}"
 
     def end(self) -> str:
-        """Return the position after the newest event."""
+        """Return the cursor from which a client resumes after the newest event."""
         return self.position(self._event(self._numbers().stop - 1))
 
     def last(self, limit: int) -> list[Event]:
@@ -44,7 +45,7 @@ class Feed(NamedTuple):
         return self._events(self._numbers()[-limit:])
 
     def _has(self, position: str) -> bool:
-        """Return whether a position is of this feed, and all events after it are known."""
+        """Return whether a client's cursor is of this feed, and all events after it are known."""
         event = self._event(_number_in(position))
         if event is None and self._numbers():
             first = self._event(1)
@@ -55,7 +56,7 @@ class Feed(NamedTuple):
         return position == self.position(event) and not is_deleted
 
     def check(self, position: str) -> None:
-        """Raise GoneError unless a client can continue from a position."""
+        """Raise GoneError unless a client can resume the event stream from this cursor."""
         if not self._has(position):
             raise GoneError(
                 "the events after this ID are not known: it is too old, or of another tenant or"
@@ -63,7 +64,7 @@ class Feed(NamedTuple):
             )
 
     def after(self, position: str, limit: int | None = None) -> list[Event]:
-        """Return the next events. Raises GoneError."""
+        """Return the events after a client's cursor. Raises GoneError if it is no longer valid."""
         self.check(position)
         return self._events(range(_number_in(position) + 1, self._numbers().stop)[:limit])
 

@@ -6,7 +6,7 @@ the size of the fleet. Only a search for a text or a wide prefix, or a combinati
 a whole list.
 
 The index is computed from the tables and follows their changes.
-Changed peers wait by tenant, so that no tenant waits or pays for the indexing of another.
+Changed peers are queued per tenant, so no tenant is delayed by, or charged for, another's indexing.
 """
 
 import asyncio
@@ -17,7 +17,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from itertools import islice, product
 from operator import attrgetter
 from typing import Literal, NamedTuple, NoReturn, TypeAlias
@@ -36,8 +36,8 @@ from wgmap_cluster.state.rows import (
 from wgmap_cluster.state.state import State
 
 SETTLE_S = 1.0
-PEERS_PER_TURN = 100  # Then other requests are served.
-ENTRIES_PER_TURN = 500  # likewise in a scan, which does far less for each peer
+PEERS_PER_BATCH = 100  # Other requests are served between batches.
+ENTRIES_PER_BATCH = 500  # likewise in a scan, which does far less for each peer
 LOW_POOL_PERCENT = 10  # of its addresses are free
 ALL = "all"
 ONLINE = "online"
@@ -50,8 +50,11 @@ HOSTS_OFFLINE = "hosts offline"
 DEVICES = "devices"  # those that are not revoked
 GATEWAY = "gateway"  # a group with a gateway key that is not revoked
 UNHELD = "unheld"  # an active group without a holder, or whose holder is offline
+MANAGED = "managed"  # the group and the two members that a shared gateway has in each tenant
+UNMANAGED = "unmanaged"  # all other peers
 # Groups and devices never register, so they are "active" in place of the first two.
 PeerState: TypeAlias = Literal["registered", "enrolled", "active", "suspended", "revoked"]
+PeerStatus: TypeAlias = Literal["online", "offline", "never_connected", "suspended", "revoked"]
 _ListKey: TypeAlias = tuple[str, int | None]  # a facet, and a tenant or None for the cluster
 _PoolKey: TypeAlias = tuple[int, int]  # a tenant, and a group or 0 for the pool of its hosts
 _DIGITS = re.compile("[0-9]+")
@@ -59,7 +62,7 @@ _BY_ORDER = attrgetter("order")
 
 
 def peer_state(state: State, peer: Peer) -> PeerState:
-    """Return a peer's state, which is also one of its facets."""
+    """Return whether a peer is revoked, suspended, enrolled, registered or (no host) active."""
     if not state.is_active(peer):
         return "revoked" if peer.revoked else "suspended"
     if not peer.spec.is_host:
@@ -68,13 +71,34 @@ def peer_state(state: State, peer: Peer) -> PeerState:
     return "registered" if registration and registration.ttl_minutes else "enrolled"
 
 
+def peer_status(state: State, peer: Peer) -> PeerStatus:
+    """Return a peer's one status: revoked, suspended, never connected, online or offline.
+
+    A group is online while it has an active member that is not offline.
+    """
+    if not state.is_active(peer):
+        return "revoked" if peer.revoked else "suspended"
+    if peer.spec.as_group is not None:
+        return "online" if state.online_holder(peer) else "offline"
+    is_online = state.is_online(peer.number)
+    if is_online is None:
+        return "never_connected"
+    return "online" if is_online else "offline"
+
+
+@cache  # All entries of the index share one string.
+def status_facet(status: PeerStatus, *, only_managed: bool = False) -> str:
+    """Return the index key (facet) of the peers with a status, or only of shared gateways' ones."""
+    return f"{MANAGED} status {status}" if only_managed else f"status {status}"
+
+
 def tag_facet(tag: str) -> str:
-    """Return the facet of the peers that have a tag, or a tag with this key."""
+    """Return the index key (facet) of the peers that have a tag, or a tag with this key."""
     return f"tag {tag}"
 
 
 def group_facet(group: int) -> str:
-    """Return the facet of a group's members and devices, given its peer number."""
+    """Return the index key (facet) of a group's members and devices, given its peer number."""
     return f"group {group}"
 
 
@@ -92,14 +116,14 @@ def natural_order(name: str, tenant: int) -> str:
 
 
 def _sortable_number(digits: re.Match[str]) -> str:
-    """Sort by length and digits. Leading zeros count last, and only tell 07 from 7."""
+    """Rewrite digits in a name so that they sort by value. Leading zeros only break ties."""
     significant = digits[0].lstrip("0")
     return f"{len(significant):02}{significant}{len(digits[0]):02}"
 
 
 @dataclass(slots=True, eq=False)
 class Entry:
-    """A peer in the sorted lists. It is replaced when its order changes, and otherwise updated."""
+    """A peer in the index's sorted lists. It is replaced if its sort key changes, else updated."""
 
     order: str
     peer: Peer
@@ -110,7 +134,7 @@ class Entry:
 
 
 class PoolUsage(NamedTuple):
-    """The number of peers that fit into a pool, and how many more can be added."""
+    """The number of peers that fit into an address pool, and how many more can be added."""
 
     tenant: int
     capacity: int
@@ -120,20 +144,23 @@ class PoolUsage(NamedTuple):
 
     @property
     def is_low(self) -> bool:
-        """Whether the pool is in use, and empty or nearly so."""
+        """Whether the address pool is in use, and has few or no free addresses."""
         threshold = max(1, self.capacity * LOW_POOL_PERCENT // 100)
         return self.free < self.capacity and self.free <= threshold
 
 
 class Fleet:
-    """The index. Call ``settle`` before a query that must reflect all changes."""
+    """The index for listing and counting peers. Call ``settle`` first to reflect all changes."""
 
     def __init__(
         self,
         machine: Machine,
         measure: Callable[[int], AbstractContextManager[object]] = nullcontext,
     ) -> None:
-        """``measure`` is ``Meter.measure``."""
+        """Create an empty index of the peers in ``machine``.
+
+        ``measure`` charges a ``with`` block's CPU time to a tenant (``Meter.measure``).
+        """
         self._measure = measure
         self._machine = machine
         self._state: State | None = None  # the one that was indexed
@@ -145,19 +172,19 @@ class Fleet:
         self._pools: dict[int, Pool] = {}  # by tenant
         self._pool_used = Counter[_PoolKey]()
 
-    # Following.
+    # Updates of the index.
 
     async def run(self) -> NoReturn:
-        """Follow the changes until cancelled."""
+        """Keep the index up to date with the state, until cancelled."""
         while True:
             await self.settle()
             await asyncio.sleep(SETTLE_S)
 
     async def settle(self, tenant: int | None = None) -> None:
-        """Index the changes so far, of one tenant or of all. Later ones cannot prolong this."""
+        """Index all pending changes, of one tenant or of all. Later changes are not awaited."""
         self._read_changes()
         entries = None
-        while entries is not self._entries:  # The index may start again meanwhile.
+        while entries is not self._entries:  # The index may be rebuilt meanwhile.
             entries = self._entries
             await self._update_all_marked(tenant)
             await self._update_all_marked(tenant)  # An update may mark further peers.
@@ -165,7 +192,7 @@ class Fleet:
     async def _update_all_marked(self, tenant: int | None) -> None:
         for owner in list(self._dirty) if tenant is None else [tenant]:
             numbers = iter(list(self._dirty.get(owner, ())))
-            while batch := list(islice(numbers, PEERS_PER_TURN)):
+            while batch := list(islice(numbers, PEERS_PER_BATCH)):
                 # A tenant's own request is measured as a whole.
                 with self._measure(owner) if tenant is None else nullcontext():
                     self._update_marked(owner, batch)
@@ -173,9 +200,9 @@ class Fleet:
                 self._read_changes()
 
     def step(self, tenant: int | None = None) -> None:
-        """Index a few changed peers, of one tenant or of any."""
+        """Index one batch of changed peers, of one tenant or of any, without yielding."""
         self._read_changes()
-        left = PEERS_PER_TURN
+        left = PEERS_PER_BATCH
         for owner in list(self._dirty) if tenant is None else [tenant]:
             while batch := list(islice(self._dirty.get(owner, ()), left)):
                 self._update_marked(owner, batch)
@@ -198,16 +225,16 @@ class Fleet:
     def _read_changes(self) -> None:
         state = self._machine.state
         if state is not self._state or state.cluster.overlay != self._overlay:
-            self._start_again(state)
+            self._rebuild(state)
         while self._index < self._machine.index:
-            change = self._machine.changes.since(self._index, PEERS_PER_TURN)
+            change = self._machine.changes.since(self._index, PEERS_PER_BATCH)
             if change is None:
-                self._start_again(state)
+                self._rebuild(state)
                 return
             self._index = change.index
             self._mark(state, change.rows)
 
-    def _start_again(self, state: State) -> None:
+    def _rebuild(self, state: State) -> None:
         self._state = state
         self._index = self._machine.index
         self._overlay = state.cluster.overlay
@@ -240,17 +267,17 @@ class Fleet:
         order = "" if peer is None else natural_order(peer.name, peer.tenant)
         self._mark_related(entry.peer if entry else None, peer)
         if entry is not None and entry.order != order:
-            self._file(entry, (), entry.pool, 0)
+            self._reindex(entry, (), entry.pool, 0)
             del self._entries[number]
         if peer is None:
             return
         entry = self._entries.setdefault(number, Entry(order, peer))
         entry.peer = peer
         entry.text = search_text(peer.name, *peer.spec.tags, peer.spec.description)
-        self._file(entry, tuple(self._facets(peer)), *self._count_used(peer))
+        self._reindex(entry, tuple(self._facets(peer)), *self._count_used(peer))
 
     def _mark_related(self, old: Peer | None, new: Peer | None) -> None:
-        """Mark the groups that a host joins or leaves, and the devices in pools that change."""
+        """Queue for reindexing the groups a host joins or leaves, and changed pools' devices."""
         for peer in (old, new):
             if peer is not None and peer.spec.is_host and peer.spec.group:
                 self._mark_peers(peer.tenant, [peer.spec.group])
@@ -263,6 +290,10 @@ class Fleet:
         yield from map(tag_facet, peer.spec.tag_filters())
         if peer.spec.group:
             yield group_facet(peer.spec.group)
+        is_own = not state.is_managed(peer)
+        status = peer_status(state, peer)
+        yield status_facet(status)
+        yield from (UNMANAGED,) if is_own else (MANAGED, status_facet(status, only_managed=True))
         if peer.revoked:
             return
         is_online = state.is_online(peer.number)
@@ -271,7 +302,6 @@ class Fleet:
         else:
             yield GROUPS if peer.spec.as_group else NEVER_HEARD
         # A shared gateway has alerts of its own, and must not raise or hide those of its tenants.
-        is_own = not state.is_managed(peer)
         if is_own and peer.spec.is_host:
             yield HOSTS
             if is_online is not None:
@@ -284,23 +314,25 @@ class Fleet:
             is_own
             and peer.spec.as_group
             and state.is_active(peer)
-            and not state.living_holder(peer)
+            and not state.online_holder(peer)
         ):
             yield UNHELD
 
     def _count_used(self, peer: Peer) -> tuple[_PoolKey, int]:
-        """Return the pool from which a peer takes addresses, and their number."""
+        """Return the address pool that a peer draws from, and how much of it the peer uses."""
         group = self._machine.state.group_of(peer) if peer.spec.is_device else None
         pool = self._pool(peer.tenant) if group is None else Pool.of(group.spec.pools)
         used = 0 if peer.revoked else pool.count_used(peer.spec.prefixes)
         return (peer.tenant, group.number if group else 0), used
 
-    def _file(self, entry: Entry, facets: tuple[str, ...], pool: _PoolKey, pool_used: int) -> None:
-        """Move an entry to the lists of these facets, and count its addresses."""
+    def _reindex(
+        self, entry: Entry, facets: tuple[str, ...], pool: _PoolKey, pool_used: int
+    ) -> None:
+        """Move a peer to the index's lists for these keys (facets), and update its pool's usage."""
         tenant = entry.peer.tenant
         for key in product(set(entry.facets).difference(facets), (tenant, None)):
             entries = self._lists[key]
-            # While names change hands, two entries may have the same order.
+            # While a name moves to another peer, two entries may have the same order.
             del entries[entries.index(entry, bisect_left(entries, entry.order, key=_BY_ORDER))]
             if not entries:
                 del self._lists[key]
@@ -323,19 +355,24 @@ class Fleet:
     # Queries. A tenant of None stands for all tenants.
 
     def count(self, facet: str, tenant: int | None = None) -> int:
-        """Return the number of peers with a facet."""
+        """Return the number of peers under an index key (facet), such as a tag or a status."""
         return len(self._lists.get((facet, tenant), ()))
 
+    def count_unmanaged(self, status: PeerStatus, tenant: int | None = None) -> int:
+        """Return the number of peers with a status, without the peers of shared gateways."""
+        managed = self.count(status_facet(status, only_managed=True), tenant)
+        return self.count(status_facet(status), tenant) - managed
+
     def tenants_with(self, facet: str) -> list[int]:
-        """Return the tenants that have a peer with a facet."""
+        """Return the tenants that have a peer under an index key (facet), such as a status."""
         return sorted(number for number in self._machine.state.names if self.count(facet, number))
 
     def first(self, facet: str, tenant: int | None, limit: int) -> list[Peer]:
-        """Return the first few peers with a facet, as they were when they were last indexed."""
+        """Return the first few peers under an index key (facet), as they were last indexed."""
         return [entry.peer for entry in self._lists.get((facet, tenant), [])[:limit]]
 
     async def select(self, facets: Collection[str], tenant: int | None) -> list[Entry]:
-        """Return the entries with all these facets, in order.
+        """Return the sorted entries of the peers that are under all these index keys (facets).
 
         The list may be the index's own, which changes at the next ``await``.
         """
@@ -348,7 +385,10 @@ class Fleet:
     def select_among(
         self, numbers: Iterable[int], facets: Collection[str], tenant: int | None
     ) -> list[Entry]:
-        """Like ``select``, but only among a few peers, which need not exist."""
+        """Return the sorted entries of the given peers that are under all the index keys (facets).
+
+        Unknown peers are skipped.
+        """
         entries = (
             entry
             for entry in filter(None, map(self._entries.get, set(numbers)))
@@ -370,7 +410,7 @@ class Fleet:
         return PoolUsage(group.tenant, pool.capacity, max(0, pool.capacity - used))
 
     def low_pools(self, tenant: int | None = None) -> list[PoolUsage]:
-        """Return the pools of hosts that are empty or nearly so, the emptiest first."""
+        """Return the hosts' address pools with few or no free addresses, most exhausted first."""
         in_use = [number for number, group in self._pool_used if not group]
         tenants = in_use if tenant is None else [tenant]
         low = (usage for usage in map(self.pool_usage, tenants) if usage.is_low)
@@ -378,7 +418,7 @@ class Fleet:
 
 
 def entries_after(entries: list[Entry], order: str) -> Iterator[Entry]:
-    """Iterate over a sorted list, from the first entry after a ``natural_order``."""
+    """Iterate over a sorted list of peers, from the first after a key of ``natural_order``."""
     start = bisect_right(entries, order, key=_BY_ORDER)
     return map(entries.__getitem__, range(start, len(entries)))
 
@@ -391,7 +431,7 @@ async def narrow(entries: list[Entry], keep: Callable[[list[Entry]], list[Entry]
     """
     kept: list[Entry] = []
     start = 0
-    while batch := entries[start : start + ENTRIES_PER_TURN]:
+    while batch := entries[start : start + ENTRIES_PER_BATCH]:
         kept += keep(batch)
         await asyncio.sleep(0)
         start = bisect_right(entries, batch[-1].order, key=_BY_ORDER)  # The list may have changed.

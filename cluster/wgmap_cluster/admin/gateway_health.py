@@ -1,11 +1,12 @@
 """Finds the tenants that a shared gateway does not serve, and the reasons.
 
-A tenant is served if its group has a living holder, and the machine of that member reports, without
-a problem for this tenant. A suspended tenant needs no service.
+A tenant is served if its group has an online holder, and the machine of that member sends reports
+without a problem for this tenant. A suspended tenant needs no service.
 
 A tenant can make its own agents fail, so its faults are only warnings. An *outage* of the whole
-gateway is a problem of the cluster. It is judged by two facts on which no tenant has an influence:
-whether a machine's supervisor reports, and whether that machine has the floating address.
+gateway is a problem of the cluster. An outage is detected from two facts that no tenant can
+influence: whether a machine's supervisor reports, and whether that machine has the floating
+address.
 """
 
 from collections.abc import Iterator
@@ -37,7 +38,7 @@ class Fault(NamedTuple):
 
 
 def seat_state(seat: Seat | None, unix_time: float) -> SeatState:
-    """Return the word for a seat."""
+    """Return whether a seat is empty, or its machine is silent or reporting."""
     if seat is None:
         return "empty"
     return "silent" if is_silent(seat, unix_time) else "reporting"
@@ -66,7 +67,10 @@ class GatewayHealth:
                 self._failures.setdefault(group, {})[seat.number] = f"seat {seat.number}: {text}"
 
     def faults(self) -> dict[str, Fault]:
-        """Return the faults by the names of their tenants. An absent standby is no tenant's."""
+        """Return why the shared gateway fails to serve tenants fully, by tenant name.
+
+        A standby machine that is missing altogether is not listed for any tenant.
+        """
         return {
             tenant.name: fault
             for tenant, placement in placed_tenants(self._state, self._name)
@@ -86,7 +90,7 @@ class GatewayHealth:
         holder = state.holder(group)
         seats = dict(zip(placement.members, SEATS, strict=True))
         has_machine_failed = holder is not None and seats.get(holder.number) in reasons
-        if state.living_holder(group) and not has_machine_failed:
+        if state.online_holder(group) and not has_machine_failed:
             return Fault("failed", text, is_served=True) if failures else None
         if failures:
             return Fault("failed", text)
@@ -96,12 +100,15 @@ class GatewayHealth:
         return Fault("unheld", f"no machine has the address {address} and a running agent")
 
     def serves(self, tenant: Tenant, placement: Placement) -> bool:
-        """Return whether one tenant has all the service that it needs."""
+        """Return whether the gateway serves a tenant, or the tenant needs no service."""
         fault = self._fault(tenant, placement)
         return fault is None or fault.is_served
 
     def outage(self) -> Problem | None:
-        """Return a problem if tenants need service, and no reporting machine has the address."""
+        """Return a problem if a shared gateway has tenants to serve, but no active machine.
+
+        A machine is active if it sends status reports and has the gateway's floating address.
+        """
         seats = self._state.seats_of(self._name)
         reporting = (seat for seat in seats.values() if seat and seat.number not in self._absent)
         if any(seat.has_address for seat in reporting):
@@ -119,12 +126,12 @@ class GatewayHealth:
         )
 
     def silence(self) -> dict[int, bool]:
-        """Return for each seat that has had a machine whether that is silent."""
+        """Return, for each seat that has had a machine, whether its status reports have stopped."""
         seats = self._state.seats_of(self._name)
         return {number: number in self._absent for number, seat in seats.items() if seat}
 
     def seat_problems(self) -> Iterator[Problem]:
-        """Describe the machines that have fallen silent. A gateway may run with an empty seat."""
+        """Describe the gateway's machines that stopped reporting. An empty seat is no problem."""
         for number, seat in self._state.seats_of(self._name).items():
             if seat is None or number not in self._absent:
                 continue
@@ -146,7 +153,10 @@ class GatewayHealth:
         return len(set(seat.slots) - wanted)
 
     def tenant_problems(self) -> Iterator[tuple[str, Problem]]:
-        """Describe each fault once, with the first tenant that has it. Outages come first."""
+        """Yield each distinct reason why tenants are not fully served, with the first such tenant.
+
+        Tenants without any service come before those that only lack a standby.
+        """
         tenants: dict[Fault, list[str]] = {}
         for name, fault in self.faults().items():
             tenants.setdefault(fault, []).append(name)

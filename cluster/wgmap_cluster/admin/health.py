@@ -12,13 +12,13 @@ from typing_extensions import TypedDict
 from wgmap.clock import now
 from wgmap.errors import UnavailableError
 from wgmap.wg import userspace
-from wgmap_cluster import certificates
+from wgmap_cluster.listeners import certificates
 from wgmap_cluster.log.interface import Cause, Problem, Refusal
 from wgmap_cluster.log.raft.settings import MIB, Settings
+from wgmap_cluster.runtime.state_dir import NO_BACKUP
 from wgmap_cluster.state import invitations
 from wgmap_cluster.state.rows import Peer
 from wgmap_cluster.state.state import State
-from wgmap_cluster.state_dir import NO_BACKUP
 from wgmap_cluster.stream.notes import ServerNote
 
 # The Raft log and a snapshot each exist twice while they are rewritten.
@@ -175,7 +175,7 @@ def backup_problems(cluster: ClusterFacts) -> Iterator[Problem]:
 
 
 def capacity_problems(cluster: ClusterFacts, state: State) -> Iterator[Problem]:
-    """Describe the nearly full capacities that many tenants can use up within their shares."""
+    """Describe the nearly exhausted cluster-wide limits, which tenants' quotas oversubscribe."""
     index = state.invitation_index
     if index.all_open_keys >= NEARLY_FULL * invitations.MAX_KEYS:
         [(largest, _)] = index.open_keys.most_common(1)
@@ -194,7 +194,7 @@ def capacity_problems(cluster: ClusterFacts, state: State) -> Iterator[Problem]:
 
 
 def unheld_problem(state: State, group: Peer) -> Problem:
-    """Describe a group without a living holder."""
+    """Describe a group without an online holder (active member)."""
     label = f" of tenant {state.tenant_label(group.tenant)}" if group.tenant else ""
     members = " or ".join(_active_members(state, group))
     if not members:
@@ -213,7 +213,7 @@ def unheld_problem(state: State, group: Peer) -> Problem:
 
 
 def group_warnings(state: State, *numbers: int) -> list[str]:
-    """Warn of those among these groups that cannot work, for the response to a change."""
+    """Return a warning for each given group that has no usable member, for an API response."""
     peers = filter(None, map(state.peers.get, dict.fromkeys(numbers)))
     groups = (peer for peer in peers if peer.spec.as_group and state.is_active(peer))
     empty = (group for group in groups if not _active_members(state, group))
@@ -230,7 +230,7 @@ def _unreachable(cluster: ClusterFacts) -> list[str]:
 
 
 def _refusal_problem(other: str, refusal: Refusal) -> Problem:
-    """Describe a refusal between this server and the server ``other``."""
+    """Describe why a connection between this server and the server ``other`` was refused."""
     name = refusal.server
     if refusal.cause is Cause.TOO_OLD:
         return Problem(f"{name} is too old for the other servers", f"upgrade wgmap on {name}")
@@ -336,13 +336,13 @@ def _subscription_problems(notes: Mapping[str, ServerNote]) -> Iterator[Problem]
     for name, note in notes.items():
         if note.evicts_subscriptions:
             yield Problem(
-                f"{name} has no room for all subscriptions, so agents learn late of some changes",
+                f"{name} has a full subscription table, so agents learn late of some changes",
                 f"add servers to share the load of {name}, or revoke peers that scan the overlay",
             )
 
 
 def _clock_problems(notes: Mapping[str, ServerNote]) -> Iterator[Problem]:
-    """Compare with the median, so that a server with a wrong clock does not blame the others."""
+    """Describe clock skew from the median, so a server with a wrong clock blames no other."""
     clocks = sorted((note.wall_s, name) for name, note in notes.items() if note.wall_s is not None)
     for wall_s, name in clocks:
         median_s, reference = clocks[len(clocks) // 2]

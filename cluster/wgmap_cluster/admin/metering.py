@@ -1,11 +1,12 @@
-"""Shares the admin process's time between the cluster's operators and the tenants.
+"""Schedules the admin process's CPU time: operators first, tenants in a fair queue with quotas.
 
-A *step* is the work of a request between two of its waits. An operator's steps run at once. A
-tenant's steps wait for a turn: tenants alternate, however many requests each has, the event loop
-runs between any two turns, and a tenant in debt gets none.
+A *time slice* is the work of a request between two of its awaits. An operator's slices run at once.
+A tenant's slices wait in a fair queue: tenants are served round-robin, however many requests each
+has, the event loop runs between any two slices, and a tenant over its CPU quota is paused.
 
-So a handler that tenants may call must keep its steps short, start tasks only with ``gather``, and
-start no thread. Work that cannot be cut into short steps belongs in ``policy_child``.
+So a handler that tenants may call must keep its time slices short, start tasks only with
+``gather``, and start no thread. Work that cannot be cut into short slices belongs in
+``policy_child``.
 """
 
 import asyncio
@@ -18,14 +19,14 @@ from types import coroutine
 from typing import Any, TypeVar
 
 from wgmap.clock import now
-from wgmap_cluster.rate_limit import ProcessorBudget
+from wgmap_cluster.runtime.rate_limit import CpuBudget
 
-# The part of a processor, and the burst in seconds, for all requests of one tenant. One request for
-# a long list can cost as much as a thousand others.
-TENANT_PROCESSOR = (0.25, 5.0)
-# Likewise for the steps of all tenants. With so short a burst, a pause follows each long step, in
-# which an operator's request can take all its steps.
-TOTAL_PROCESSOR = (0.5, 0.005)
+# The CPU quota for all requests of one tenant: a fraction of a CPU, and the burst in seconds. One
+# request for a long list can cost as much as a thousand others.
+TENANT_CPU = (0.25, 5.0)
+# The CPU quota of all tenants together. With so short a burst, a pause follows each long time
+# slice, during which an operator's request can run to its end.
+TOTAL_CPU = (0.5, 0.005)
 Result = TypeVar("Result")
 # Runs further work as a part of the current request.
 _RUN: ContextVar[Callable[[Awaitable[None]], Awaitable[None]]] = ContextVar(
@@ -34,47 +35,47 @@ _RUN: ContextVar[Callable[[Awaitable[None]], Awaitable[None]]] = ContextVar(
 
 
 class Meter:
-    """The tenants' budgets of processor time, and their turns."""
+    """The tenants' CPU quotas, and the fair queue for their time slices."""
 
     def __init__(self) -> None:
-        self._budget = ProcessorBudget(*TENANT_PROCESSOR)
-        self._total = ProcessorBudget(*TOTAL_PROCESSOR)
-        # A lock serves its waiters in order. Only one step of each tenant waits for the turn.
+        self._budget = CpuBudget(*TENANT_CPU)
+        self._total = CpuBudget(*TOTAL_CPU)
+        # A lock serves its waiters in order. Each tenant has at most one slice in the fair queue.
         self._queues = defaultdict[int, asyncio.Lock](asyncio.Lock)
-        self._turn = asyncio.Lock()
+        self._fair_queue = asyncio.Lock()
 
     def debt_s(self, tenant: int) -> float:
-        """Return the seconds until a tenant may cause work again."""
+        """Return the seconds until a tenant is within its CPU quota again."""
         return self._budget.debt_s(tenant, now())
 
     def measure(self, tenant: int) -> AbstractContextManager[None]:
-        """Charge a tenant for a block, which must not wait."""
+        """Charge a tenant for the CPU time of a ``with`` block, which must not await."""
         return self._budget.measure(tenant, now())
 
     def charge(self, tenant: int, used_s: float) -> None:
-        """Charge a tenant for the processor time of another process."""
+        """Charge a tenant for CPU time that was measured elsewhere, as in a child process."""
         self._budget.charge_s(tenant, now(), used_s)
 
     async def run(self, tenant: int, work: Awaitable[Result]) -> Result:
-        """Await ``work`` in a tenant's turns, and at its cost."""
+        """Await ``work`` in a tenant's time slices, and charge the tenant for the CPU time."""
         token = _RUN.set(partial(self.run, tenant))
         try:
-            return await self._take_steps(tenant, work)
+            return await self._run_in_slices(tenant, work)
         finally:
             _RUN.reset(token)
 
     @coroutine
-    def _take_steps(self, tenant: int, work: Awaitable[Result]) -> Generator[Any, None, Result]:
-        steps = work.__await__()
+    def _run_in_slices(self, tenant: int, work: Awaitable[Result]) -> Generator[Any, None, Result]:
+        slices = work.__await__()
         awaited = None
         while True:
             try:
                 yield awaited
-                yield from self._wait_for_turn(tenant).__await__()
+                yield from self._wait_for_slice(tenant).__await__()
             except BaseException as error:  # noqa: BLE001  # A cancellation belongs to the work.
-                resume = partial(steps.throw, error)
+                resume = partial(slices.throw, error)
             else:
-                resume = partial(steps.send, None)
+                resume = partial(slices.send, None)
             try:
                 with self.measure(tenant), self._total.measure(None, now()):
                     awaited = resume()
@@ -82,11 +83,11 @@ class Meter:
                 result: Result = end.value
                 return result
 
-    async def _wait_for_turn(self, tenant: int) -> None:
-        """Return when a step may run. The next waiter wakes only after that step is charged."""
+    async def _wait_for_slice(self, tenant: int) -> None:
+        """Wait for a tenant's next time slice. The next waiter wakes once that slice is charged."""
         async with self._queues[tenant]:
             await asyncio.sleep(self.debt_s(tenant))
-            async with self._turn:
+            async with self._fair_queue:
                 await asyncio.sleep(self._total.debt_s(None, now()))
 
 

@@ -13,7 +13,6 @@ from wgmap.config import Listen
 from wgmap.daemon.metrics.families import MetricSpec, from_counters, gauge, histogram
 from wgmap.daemon.metrics.histogram import Buckets
 from wgmap.daemon.metrics.listener import Health, MetricsServer
-from wgmap_cluster.admin.api.alerts import TestAlert
 from wgmap_cluster.admin.api.root import AdminApi
 from wgmap_cluster.admin.fleet import DEVICES, HOSTS, HOSTS_OFFLINE, HOSTS_ONLINE, UNHELD, Fleet
 from wgmap_cluster.admin.gateway_health import GatewayHealth
@@ -87,7 +86,7 @@ RESPONDER = (
     MetricSpec("refresh.lost", "Refreshes lost with the connection to the replica."),
     MetricSpec("refresh.received", "Requests for a linearizable answer."),
     MetricSpec("refresh.rejected", "Refreshes not answered: the log did not confirm a read."),
-    MetricSpec("parts_evicted", "Parts of incomplete messages that made room for newer ones."),
+    MetricSpec("parts_evicted", "Parts of incomplete messages evicted in favour of newer ones."),
     MetricSpec("parts_malformed", "Parts of long messages that were not valid."),
     MetricSpec("rejected.", "Datagrams that were not served.", "reason"),
     MetricSpec("group.claims", "Claims of members for the prefixes of their group, as proposed."),
@@ -102,7 +101,7 @@ RESPONDER = (
     MetricSpec("lookup.traced", "Traced Map-Requests, answered with a report."),
     MetricSpec("backlog.replaced", "Repeated datagrams whose first copy was still waiting."),
     MetricSpec("shed.", "Datagrams dropped: more came than could be served.", "class"),
-    MetricSpec("subscriptions.evicted", "Subscriptions that made room for newer ones."),
+    MetricSpec("subscriptions.evicted", "Subscriptions evicted in favour of newer ones."),
     MetricSpec("subscriptions.refused", "Subscriptions of agents that have too many."),
     MetricSpec(
         "subscriptions.full",
@@ -211,14 +210,7 @@ async def serve(
     server = MetricsServer(
         listen,
         lambda: chain(
-            families(
-                replica,
-                replica.relay_counters,
-                relay_limit,
-                api.test_alert,
-                api.fleet,
-                api.counters,
-            ),
+            families(replica, replica.relay_counters, relay_limit, api.fleet, api.counters),
             gateway_families(api.gateway_health()),
         ),
         lambda: ready(replica),
@@ -247,7 +239,6 @@ def families(
     replica: Replica,
     relay: Mapping[str, int],
     relay_limit: int | None,
-    test_alert: TestAlert,
     fleet: Fleet,
     admin: Mapping[str, int],
 ) -> Iterator[Metric]:
@@ -273,8 +264,6 @@ def families(
         ("disk_free_bytes", "Free space in the state directory.", replica.free_bytes()),
     ):
         yield gauge(f"{PREFIX}_{name}", text, value)
-    tests = test_alert.scrape()
-    yield gauge(f"{PREFIX}_test_alert", "1 after `wgmap test-alert`, else absent.", tests, "test")
     tenants = [number for number, peers in state.peer_counts.most_common(MAX_TENANTS) if peers]
     for name, text, sizes in (
         ("peers", "Enrolled peers that are not revoked, by tenant.", state.peer_counts),
@@ -324,13 +313,13 @@ def families(
 
 
 def _unheld_groups(state: State, fleet: Fleet) -> dict[str, float]:
-    """Count by tenant, so that the alert for a tenant's group does not mask any other."""
+    """Count the groups without a holder by tenant, so that one tenant's alert masks no other."""
     tenants = sorted({0, *fleet.tenants_with(UNHELD)})
     return {state.tenant_label(tenant): fleet.count(UNHELD, tenant) for tenant in tenants}
 
 
 def usage_family(state: State) -> Metric:
-    """Return the totals of all tenants. Most tenants use few paths, so zeros are left out."""
+    """Return each tenant's traffic totals. Most tenants use few paths, so zeros are left out."""
     family = CounterMetricFamily(
         f"{PREFIX}_tenant_usage_bytes",
         "Bytes through shared gateways, exits and relays; equal on all servers, absent while 0.",
@@ -345,7 +334,7 @@ def usage_family(state: State) -> Metric:
 
 
 def _presence_families(fleet: Fleet, state: State) -> Iterator[Metric]:
-    """Count for every tenant, however small: the alerts must miss no customer."""
+    """Yield the online and offline host counts of every tenant, so that alerts miss no customer."""
     tenants = fleet.tenants_with(HOSTS)
     for name, facet in (("online", HOSTS_ONLINE), ("offline", HOSTS_OFFLINE)):
         counts = {state.tenant_label(tenant): fleet.count(facet, tenant) for tenant in tenants}

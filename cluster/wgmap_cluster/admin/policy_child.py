@@ -1,7 +1,7 @@
-"""Runs each of the ``policy_jobs`` in a process of its own, which the kernel ends at its limits.
+"""Runs each of the ``policy_jobs`` in a child process with CPU and memory limits.
 
-Nobody can tell what a policy costs before it is evaluated. A thread could not be ended, and would
-hold the interpreter's lock. At most two children run: one for the operators, one for the tenants.
+The cost of a policy is unknown until it is evaluated. A thread could not be killed, and would hold
+the GIL. At most two children run: one for the operators, one for the tenants.
 """
 
 import asyncio
@@ -19,38 +19,38 @@ from wgmap_cluster.admin.metering import Meter
 from wgmap_cluster.admin.policy_jobs import Allowance, Answer, Job
 
 # On a busy machine, a tenant's child gives way to the admin process and the operators' child.
-TENANT_ALLOWANCE = Allowance(processor_s=3.0, memory_bytes=128 << 20, nice=5)
-OPERATOR_ALLOWANCE = Allowance(processor_s=60.0, memory_bytes=512 << 20)
+TENANT_ALLOWANCE = Allowance(cpu_time_s=3.0, memory_bytes=128 << 20, nice=5)
+OPERATOR_ALLOWANCE = Allowance(cpu_time_s=60.0, memory_bytes=512 << 20)
 Result = TypeVar("Result")
 
 
 class PolicyChildren:
-    """Starts the children in turns, and charges their processor time to their tenants."""
+    """Starts the child processes from a fair queue, and charges their CPU time to the tenants."""
 
     def __init__(self, meter: Meter) -> None:
         self._meter = meter
         self._queues = defaultdict[int | None, asyncio.Lock](asyncio.Lock)
-        self._tenants_turn = asyncio.Lock()
+        self._fair_queue = asyncio.Lock()
 
     async def run(self, tenant: int | None, job: Job, result_type: type[Result]) -> Result:
         """Return the result of a job. ``tenant`` is None for an operator of the cluster.
 
         Raises ConfigError for an invalid or too costly policy, and UnavailableError.
         """
-        # In the request's own task, a tenant in debt would keep the turn while its steps wait.
-        answer = await asyncio.create_task(self._run_in_turn(tenant, job))
+        # In the request's own task, a tenant over its CPU quota would block the queue while paused.
+        answer = await asyncio.create_task(self._run_queued(tenant, job))
         if answer.error:
             raise ConfigError(answer.error)
         return msgspec.msgpack.decode(answer.result, type=result_type)
 
-    async def _run_in_turn(self, tenant: int | None, job: Job) -> Answer:
+    async def _run_queued(self, tenant: int | None, job: Job) -> Answer:
         async with self._queues[tenant]:
             if tenant is None:
                 return await run_child(job, OPERATOR_ALLOWANCE)
             await asyncio.sleep(self._meter.debt_s(tenant))
-            used_s = TENANT_ALLOWANCE.processor_s  # the price of a child that gives no answer
+            used_s = TENANT_ALLOWANCE.cpu_time_s  # the cost of a child that gives no answer
             try:
-                async with self._tenants_turn:
+                async with self._fair_queue:
                     answer = await run_child(job, TENANT_ALLOWANCE)
                 used_s = answer.used_s
             finally:
@@ -74,7 +74,7 @@ async def run_child(job: Job, allowance: Allowance) -> Answer:
         await child.wait()
     if child.returncode in policy_jobs.EXITS_AT_A_LIMIT:
         raise ConfigError(
-            f"the policy takes more than {allowance.processor_s:g} s or"
+            f"the policy takes more than {allowance.cpu_time_s:g} s or"
             f" {allowance.memory_bytes >> 20} MB to evaluate; use fewer or simpler rules and tests"
         )
     if child.returncode:

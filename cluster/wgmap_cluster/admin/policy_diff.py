@@ -1,4 +1,4 @@
-"""Compares the rules of two policies, and the rights of pairs before and after a change."""
+"""Compares the rules of two policies, and the grants of peer pairs before and after a change."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
@@ -15,10 +15,10 @@ from wgmap_cluster.state.rows import Peer
 from wgmap_cluster.state.state import State
 from wgmap_cluster.stream.messages import PairsQuery, PairsReply
 
-MAX_LISTED = 1000  # pairs that lose something; further ones are only counted
+MAX_LISTED = 1000  # pairs that lose access; further ones are only counted
 MAX_LISTED_GRANTS = 20_000  # of those pairs together; one pair can have thousands
 MAX_WARNED = 10  # names in one warning
-PAIRS_PER_TURN = 64  # Then other requests are served.
+PAIRS_PER_BATCH = 64  # Other requests are served between batches.
 ITEMS_PER_JOB = 40_000  # peers, prefixes and tags of the pairs that one child compares
 
 
@@ -38,7 +38,10 @@ def compare_rules(old: RuleSet, new: RuleSet) -> RuleChanges:
 
 
 def warnings(rule_set: RuleSet, peers: Iterable[Peer], *, is_first: bool) -> list[str]:
-    """Return the likely mistakes of a policy for these peers, and what a first policy resets."""
+    """Return warnings about a policy's likely mistakes, such as tags that no peer has.
+
+    For a tenant's first policy, also warn that open TCP connections may be reset.
+    """
     unused = set(rule_set.tags)
     unused_keys = set(rule_set.same_keys)
     plain_clients = []
@@ -70,7 +73,7 @@ def _abridged(names: list[str]) -> str:
 
 
 def retagged(state: State, peer: Peer, tags: tuple[str, ...]) -> NewTags:
-    """Return the tags by which rules would judge a peer with these, or a group's members."""
+    """Return the effective ACL tags of a peer, or of a group's members, after a change of tags."""
     if peer.spec.as_group is None:
         group = represented_group(state, peer)
         return {peer.name: judged_tags(tags, group.spec.tags if group and group.is_active else ())}
@@ -81,7 +84,7 @@ def retagged(state: State, peer: Peer, tags: tuple[str, ...]) -> NewTags:
 
 
 class Losses:
-    """Collects the pairs in contact that lose something by a new policy or by new tags.
+    """Collects the peer pairs in contact that lose access through a new policy or new tags.
 
     Servers know which pairs have looked each other up within the TTL, but not the ports in use.
 
@@ -100,9 +103,9 @@ class Losses:
         run: Callable[[Compare], Awaitable[Compared]],
         new_tags: NewTags | None = None,
     ) -> None:
-        """Take two encoded policies; ``old`` is None if there is none so far.
+        """Prepare to compare two encoded policies; ``old`` is None if there is none so far.
 
-        With ``new_tags``, only the pairs of those peers are compared.
+        With ``new_tags``, only the pairs with a peer whose tags change are compared.
         """
         self._state = state
         self._tenant = tenant
@@ -119,7 +122,7 @@ class Losses:
         self.unreachable_servers: list[str] = []
 
     async def collect(self, responders: Responders, payer: int | None) -> None:
-        """Ask all servers for their pairs, and compare each pair in both directions."""
+        """Fetch all servers' pairs of peers in contact, and record those that would lose access."""
         servers = sorted(self._state.servers)
         await metering.gather(
             *(self._compare_pairs(self._pairs(responders, payer, server)) for server in servers)
@@ -142,7 +145,7 @@ class Losses:
             self._batch_items += sum(1 + len(each.prefixes) + len(each.tags) for each in subjects)
             if self._batch_items >= ITEMS_PER_JOB:
                 await self._compare_batch()
-            if len(self._seen) % PAIRS_PER_TURN == 0:
+            if len(self._seen) % PAIRS_PER_BATCH == 0:
                 await asyncio.sleep(0)
 
     def _member(self, number: int) -> Peer | None:
@@ -157,7 +160,7 @@ class Losses:
             query = PairsQuery(0, self._tenant, after)
             try:
                 replies = await responders.ask(payer, [server], query, PairsReply)
-            except TooFastError:  # The limit must not keep anybody from taking a right away.
+            except TooFastError:  # The query quota must not block the removal of access.
                 replies = {}
             page = replies.get(server)
             if page is None:
@@ -173,8 +176,8 @@ class Losses:
     async def _compare_batch(self) -> None:
         async with self._comparing:
             grants = sum(len(loss["loses"]) + len(loss["keeps"]) for loss in self.listed)
-            room = MAX_LISTED - len(self.listed), MAX_LISTED_GRANTS - grants
-            job = Compare(self._old, self._new, self._batch, *room, self._new_tags)
+            capacity = MAX_LISTED - len(self.listed), MAX_LISTED_GRANTS - grants
+            job = Compare(self._old, self._new, self._batch, *capacity, self._new_tags)
             self._batch = []
             self._batch_items = 0
             if job.pairs:

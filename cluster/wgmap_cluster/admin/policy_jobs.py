@@ -1,7 +1,8 @@
-"""The work on policies that runs in a child of the admin process, and that child's program.
+"""The policy jobs (parse, explain, compare), and the child process that runs them.
 
-It reads a job from its input, limits itself, and writes an ``Answer``. A policy is passed as the
-bytes of ``Document.encode``. Each job pays for this module's imports, so they are few.
+The child reads a job from stdin, sets its own CPU and memory limits, and writes an ``Answer``. A
+policy is passed as the bytes of ``Document.encode``. Every job loads this module's imports again,
+so they are few.
 """
 
 import os
@@ -31,9 +32,9 @@ EXITS_AT_A_LIMIT = (_OUT_OF_MEMORY, -signal.SIGPROF)
 
 
 class Allowance(NamedTuple):
-    """The limits of one job."""
+    """The CPU time limit, memory limit and nice value of one job."""
 
-    processor_s: float
+    cpu_time_s: float
     memory_bytes: int
     nice: int = 0  # added to that of the admin process
 
@@ -43,11 +44,14 @@ class Answer(Struct):
 
     result: bytes = b""
     error: str = ""
-    used_s: float = 0.0  # processor time
+    used_s: float = 0.0  # CPU time
 
 
 class Subject(NamedTuple):
-    """An ``End`` with only the settings that rules test, so that no secret reaches the child."""
+    """A connection's source or destination, with only the peer's settings that ACL rules test.
+
+    It replaces an ``End``, so that no secret reaches the child process.
+    """
 
     name: str
     prefixes: tuple[bytes, ...]
@@ -57,17 +61,17 @@ class Subject(NamedTuple):
 
     @classmethod
     def of(cls, end: End) -> Self:
-        """Convert an end."""
+        """Reduce a connection's source or destination to the settings that ACL rules test."""
         return cls(end.name, end.spec.prefixes, end.spec.tags, end.spec.is_exit, end.address)
 
     def end(self) -> End:
-        """Convert it back."""
+        """Convert this back to an ``End``: a connection's source or destination for the ACL."""
         spec = PeerSpec(self.prefixes, tags=self.tags, is_exit=self.is_exit)
         return End(self.name, spec, self.address)
 
 
 class LossView(TypedDict):
-    """A pair in contact whose source may open less than before."""
+    """A pair of peers in contact, whose source loses some grants towards the destination."""
 
     source: str
     destination: str
@@ -76,7 +80,7 @@ class LossView(TypedDict):
 
 
 class Compared(NamedTuple):
-    """The first losses, and the number of all."""
+    """The result of a comparison: the first pairs that lose access, and their total number."""
 
     listed: list[LossView]
     total: int
@@ -94,7 +98,7 @@ class Parse(Struct, tag=True):
 
 
 class Explain(Struct, tag=True):
-    """Find the rules that allow a connection, or the nearest ones."""
+    """The job that finds the ACL rules that allow a connection, or the closest matches."""
 
     policy: bytes
     source: Subject
@@ -102,14 +106,14 @@ class Explain(Struct, tag=True):
     service: Service | None
 
     def run(self) -> Explanation:
-        """Return those rules."""
+        """Return the rules that allow the connection, or the closest matches."""
         return explain(
             _access(self.policy), self.source.end(), self.destination.end(), self.service
         )
 
 
 class Compare(Struct, tag=True):
-    """Find the flows that pairs lose, in either direction, by a new policy or by new tags."""
+    """The job that finds the access that pairs of peers lose by a new policy or by new tags."""
 
     old: bytes | None  # None if there is no policy so far
     new: bytes
@@ -119,7 +123,7 @@ class Compare(Struct, tag=True):
     new_tags: dict[str, tuple[str, ...]]  # by the names of the peers whose tags change
 
     def run(self) -> Compared:
-        """Return the losses."""
+        """Return the pairs that lose access, with the grants that each loses and keeps."""
         old = None if self.old is None else _access(self.old)
         new = _access(self.new)
         listed: list[LossView] = []
@@ -156,7 +160,7 @@ def _access(policy: bytes) -> Access:
 
 
 def _all_flows(source: Party, destination: Party) -> tuple[Flow, ...]:
-    """Return the flows between two peers without a policy."""
+    """Return the traffic that one peer may send to another if there is no policy: all of it."""
     internet = tuple(map(prefix_to_bytes, DEFAULT_ROUTES)) if destination.profile.is_exit else ()
     return tuple(
         Flow(Service(), start, end)
@@ -167,7 +171,7 @@ def _all_flows(source: Party, destination: Party) -> tuple[Flow, ...]:
 
 
 def _is_kept(flow: Flow, kept: tuple[Flow, ...]) -> bool:
-    """Return whether flows allow all of one, also if its ports are now spread over several."""
+    """Return whether the ``kept`` flows together cover the whole port range of ``flow``."""
     low = flow.service.low
     for other in sorted(kept, key=lambda other: other.service.low):
         if other.covers(flow._replace(service=flow.service._replace(low=low, high=low))):
@@ -196,7 +200,7 @@ def main() -> None:
     os.nice(allowance.nice)
     resource.setrlimit(resource.RLIMIT_DATA, (allowance.memory_bytes, allowance.memory_bytes))
     # The signal of this timer has no handler, so it ends the process even inside a C function.
-    signal.setitimer(signal.ITIMER_PROF, allowance.processor_s)
+    signal.setitimer(signal.ITIMER_PROF, allowance.cpu_time_s)
     try:
         result = answer(job)
     except MemoryError:

@@ -1,8 +1,8 @@
 """The TCP ports of the admin process, for the API and for metrics.
 
-Any local user can take a port above 1023 while the process restarts. That must close only this
-port, and neither the admin socket nor the server. So a taken port is a problem in the status, and
-is tried again.
+Any local user can take a port above 1023 while the process restarts. Such a conflict must disable
+only this port, and neither the admin socket nor the server. So a taken port is a problem in the
+status, and is tried again.
 """
 
 import asyncio
@@ -21,10 +21,10 @@ _LOG = Log("admin")
 
 
 class Port:
-    """The port that one setting names."""
+    """A TCP listening port from one setting, which is bound again while it is in use elsewhere."""
 
     def __init__(self, setting: str, endpoint: Endpoint, *, is_dual: bool = False) -> None:
-        """Bind it at once, while the process has the capability for ports below 1024.
+        """Bind the port at once, while the process has the capability for ports below 1024.
 
         Clients are refused until ``listen``. Raises ConfigError, but not if the port is taken.
         """
@@ -53,7 +53,7 @@ class Port:
                 return listener
 
     def close(self) -> None:
-        """Give the port up."""
+        """Close the socket, which releases the port."""
         if self._socket is not None:
             self._socket.close()
 

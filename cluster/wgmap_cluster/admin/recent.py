@@ -1,14 +1,14 @@
-"""Hands the observations and the charts' samples from one admin process to the next."""
+"""Keeps the local events and the charts' samples across a restart of the admin process."""
 
 from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 
-from wgmap_cluster import state_dir
 from wgmap_cluster.admin.api.events import Observation
 from wgmap_cluster.admin.api.history import Sample
 from wgmap_cluster.admin.api.root import AdminApi
+from wgmap_cluster.runtime import state_dir
 
 FILE = "recent.json"  # in the state directory
 
@@ -20,14 +20,14 @@ class _Recent(msgspec.Struct):
 
 
 def save(api: AdminApi, directory: Path) -> None:
-    """Write the file. A failure is logged, and only leaves a gap in the charts."""
+    """Save the local events and samples. A failure is logged, and leaves a gap in the charts."""
     cluster_id = api.machine.state.cluster.id
     recent = _Recent(cluster_id, list(api.events.observations), api.history.list_samples())
     state_dir.write(directory / FILE, msgspec.json.encode(recent).decode(), durable=False)
 
 
 def load(api: AdminApi, directory: Path) -> None:
-    """Read the file, unless it is missing, damaged or of another cluster."""
+    """Load the local events and samples, if the file is intact and of this cluster."""
     with suppress(OSError, msgspec.DecodeError):
         recent = msgspec.json.decode((directory / FILE).read_bytes(), type=_Recent)
         if recent.cluster_id == api.machine.state.cluster.id:

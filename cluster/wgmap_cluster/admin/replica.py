@@ -13,9 +13,9 @@ from wgmap.errors import UnavailableError
 from wgmap_cluster.admin.health import disk_problem
 from wgmap_cluster.log.interface import LogError, LogStatus, Proposal
 from wgmap_cluster.log.voters import Member, RefusedError
+from wgmap_cluster.runtime.state_dir import free_bytes
 from wgmap_cluster.state.commands import Done, Refused
 from wgmap_cluster.state.machine import Copy
-from wgmap_cluster.state_dir import free_bytes
 from wgmap_cluster.stream.messages import (
     CALLS,
     Attach,
@@ -39,14 +39,14 @@ _LOG = Log("admin")
 
 
 class Replica:
-    """Implements ``OperatorsLog`` and ``OperatorsVoters`` over the replica's socket.
+    """The admin process's client of the replica: a copy of the state, and calls to the log.
 
-    While the replica restarts, the copy keeps its last state, and methods that need the log raise
-    UnavailableError.
+    It implements ``OperatorsLog`` and ``OperatorsVoters``. While the replica restarts, the copy
+    keeps its last state, and methods that need the log raise UnavailableError.
     """
 
     def __init__(self, path: Path) -> None:
-        """``path`` is the replica's socket; ``run`` connects."""
+        """Start with an empty copy of the state; ``run`` connects to the replica at ``path``."""
         self.machine = Copy()
         self.has_state = asyncio.Event()  # set when the whole state has been received
         self._path = path
@@ -59,7 +59,7 @@ class Replica:
         self._calls: dict[int, asyncio.Future[Returned]] = {}
 
     async def run(self) -> NoReturn:
-        """Follow the replica until cancelled, and reconnect when it restarts.
+        """Consume the replica's stream until cancelled, and reconnect when it restarts.
 
         Raises ValueError for a malformed message.
         """
@@ -112,11 +112,11 @@ class Replica:
     # The replica's last reported status.
 
     def status(self) -> LogStatus:
-        """See OperatorsLog."""
+        """Return the replicated log's status, as the replica last sent it."""
         return self._require_status().status
 
     def members(self) -> tuple[Member, ...]:
-        """See OperatorsVoters."""
+        """Return the Raft cluster's member servers, as the replica last sent them."""
         return self._require_status().members
 
     def note(self) -> ServerNote:
@@ -143,22 +143,25 @@ class Replica:
     # Remote calls.
 
     async def submit(self, command: bytes, deadline_s: float = 1.5) -> Proposal:
-        """See OperatorsLog."""
+        """Submit a command to the log through the replica, and wait until it is applied here."""
         proposal: Proposal = await self._call("submit", command, deadline_s=deadline_s)
         return replace(proposal, result=msgspec.convert(proposal.result, Done | Refused | None))
 
     async def read_barrier(self, deadline_s: float = 1.0) -> int | None:
-        """See OperatorsLog."""
+        """Wait until this server has applied all acknowledged changes, and return the log index.
+
+        Returns None if no quorum confirms that in time.
+        """
         index: int | None = await self._call("read_barrier", deadline_s=deadline_s)
         return index
 
     async def hand_over(self, target: str | None = None, deadline_s: float = 5.0) -> str:
-        """See OperatorsVoters."""
+        """Transfer leadership to ``target``, or to any suitable server; return the new leader."""
         leader: str = await self._call("hand_over", target, deadline_s=deadline_s)
         return leader
 
     async def ask(self, name: str, request: bytes, deadline_s: float = 1.0) -> bytes | None:
-        """See OperatorsLog."""
+        """Send a request to the named server through the replica; return its reply, or None."""
         answer: bytes | None = await self._call("ask", name, request, deadline_s=deadline_s)
         return answer
 
@@ -183,7 +186,7 @@ class Replica:
     async def _wait_for_answer(
         self, answer: asyncio.Future[Returned], timeout_s: float
     ) -> Returned:
-        """Wait for ``timeout_s``, and then for the log's extension. Raises TimeoutError."""
+        """Await a reply for ``timeout_s`` plus the log's slow-disk extension, or TimeoutError."""
         await asyncio.wait([answer], timeout=timeout_s)
         # The extension is read only now, because the disks may have slowed down during the call.
         extension_s = self.last_status.status.extension_s if self.last_status else 0.0

@@ -1,7 +1,8 @@
 """Finds the members and hosts that cannot reach a device's site, from their own reports (ADR 39).
 
-Only a host knows its links. A member refuses a site that overlaps one, and any host refuses an
-overlay that does. The servers accept the site all the same, so the operator must be told.
+Only a host knows its links. A group member refuses a site that overlaps one of its links, and any
+host refuses an overlay that does. The servers accept the site all the same, so the operator must be
+told.
 
 No warning quotes a report: it is printed beside a router's file, where a hostile host's text could
 pass for a part of that file.
@@ -12,7 +13,7 @@ from collections.abc import Iterator
 
 from wgmap.clock import now
 from wgmap_cluster.admin.fleet import Entry, Fleet, narrow
-from wgmap_cluster.agent_config import is_outdated
+from wgmap_cluster.peer_config.agent_config import is_outdated
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.prefixes import text
 from wgmap_cluster.state.rows import Peer
@@ -31,7 +32,7 @@ def sites_of(state: State, device: Peer) -> list[bytes]:
 
 
 async def wait_for_members(machine: Machine, device: Peer) -> None:
-    """Wait at most REPORT_WAIT_S until the members have reported on a device's sites."""
+    """Wait up to REPORT_WAIT_S for a gateway's member hosts to confirm a device's sites."""
     deadline = now() + REPORT_WAIT_S
     while now() < deadline:
         state = machine.state
@@ -41,7 +42,7 @@ async def wait_for_members(machine: Machine, device: Peer) -> None:
 
 
 def of_members(state: State, device: Peer) -> Iterator[str]:
-    """Yield a warning for each member that may not pass packets on to a device's sites."""
+    """Yield a warning for each gateway member that may not forward packets to a device's sites."""
     networks = " ".join(map(text, sites_of(state, device)))
     for member in _members(state, device):
         if is_outdated(member, state):
@@ -78,6 +79,6 @@ async def of_hosts(machine: Machine, fleet: Fleet, device: Peer) -> list[str]:
 
 
 def _members(state: State, device: Peer) -> list[Peer]:
-    """Return the registered members that must take a device's sites; none if it has no site."""
+    """Return the registered member hosts of a device's gateway; none if the device has no site."""
     numbers = state.groups.members(device.spec.group) if sites_of(state, device) else ()
     return [state.peers[number] for number in sorted(numbers) if number in state.peer_mappings]

@@ -4,8 +4,8 @@ from ipaddress import ip_address
 
 from wgmap.protocol.shared_gateways import SEATS, ListedMember, ListedTenant, TenantList
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster.agent_config import render_identity
-from wgmap_cluster.device_file import DEFAULT_DOMAIN
+from wgmap_cluster.peer_config.agent_config import render_identity
+from wgmap_cluster.peer_config.device_file import DEFAULT_DOMAIN
 from wgmap_cluster.state.prefixes import is_host
 from wgmap_cluster.state.rows import Gateway, Placement, Tenant
 from wgmap_cluster.state.state import State
@@ -18,20 +18,23 @@ def placed_tenants(state: State, gateway: str) -> list[tuple[Tenant, Placement]]
 
 
 def is_complete(state: State, tenant: Tenant) -> bool:
-    """Return whether a tenant has its group and both members. A restore can revoke them."""
+    """Return whether a tenant has its shared gateway's group and both of that group's members.
+
+    They can be missing after a restore that revoked them.
+    """
     return len(state.managed_peers(tenant.number)) == 1 + len(SEATS)
 
 
 class TenantLists:
-    """Builds the lists. Machines ask every second, so only changed tenants are rendered again."""
+    """Builds each gateway's tenant list. Machines poll every second, so entries are cached."""
 
     def __init__(self) -> None:
         self._entries: dict[str, dict[object, ListedTenant]] = {}  # by gateway, then by sources
 
     def build(self, state: State, gateway: Gateway) -> TenantList:
-        """Return the list of a gateway."""
+        """Return the list of tenants that a shared gateway must serve."""
         known = self._entries.get(gateway.name, {})
-        cluster = frozenset((*state.servers.values(), state.last_signing_key()))
+        cluster = frozenset((*state.servers.values(), state.last_cluster_key()))
         entries: dict[object, ListedTenant] = {}
         for tenant, placement in placed_tenants(state, gateway.name):
             if tenant.suspended or placement.leaving or not is_complete(state, tenant):

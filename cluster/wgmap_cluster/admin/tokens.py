@@ -25,7 +25,7 @@ class TokenError(Exception):
 
 
 class Person(NamedTuple):
-    """The holder of a verified ID token (``oidc``), who has the same limits as an API token."""
+    """The principal of a verified ID token (``oidc``), rate-limited like an API token."""
 
     id: PersonId
     expires_at: int  # Unix time
@@ -42,11 +42,11 @@ class Person(NamedTuple):
 
     @property
     def operator(self) -> str:
-        """The name in the audit trail. No token and no user of a host has such a name."""
+        """The person's name in the audit trail, which no token or local user can also have."""
         return f"person {self.id.name}"
 
 
-Holder: TypeAlias = Token | Person
+Principal: TypeAlias = Token | Person
 
 
 def make(
@@ -71,24 +71,24 @@ def bearer_token(headers: Mapping[str, str]) -> str:
 def find(tokens: Mapping[str, Token], text: str) -> Token | None:
     """Return the row of a token, which may have expired, or None.
 
-    It takes the same time for all tokens of one length, whether known or not.
+    The check takes the same time for all tokens of one length, whether known or not.
     """
     token = tokens.get(text.partition(".")[0])
     is_match = hmac.compare_digest(_digest(text), token.digest if token else _DUMMY_DIGEST)
     return token if is_match else None
 
 
-def is_valid(state: State, holder: Holder, unix_time: float) -> bool:
-    """Return whether a token that was accepted earlier still counts."""
-    if has_expired(holder, unix_time):
+def is_valid(state: State, principal: Principal, unix_time: float) -> bool:
+    """Return whether a token that was accepted earlier is still valid."""
+    if has_expired(principal, unix_time):
         return False
-    if isinstance(holder, Person):
-        return not has_lost_tenant(state, holder.id)
-    return state.tokens.get(holder.name) == holder
+    if isinstance(principal, Person):
+        return not has_lost_tenant(state, principal.id)
+    return state.tokens.get(principal.name) == principal
 
 
-def has_expired(token: Holder, unix_time: float) -> bool:
-    """Return whether a token's time is over."""
+def has_expired(token: Principal, unix_time: float) -> bool:
+    """Return whether an API token or an ID token has expired."""
     return token.expires_at is not None and token.expires_at <= unix_time
 
 

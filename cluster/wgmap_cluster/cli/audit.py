@@ -1,4 +1,4 @@
-"""``wgmap audit``: the trail of the changes that operators have made."""
+"""``wgmap audit``: the audit log of the changes that operators have made."""
 
 from contextlib import suppress
 from datetime import datetime, timedelta
@@ -25,7 +25,7 @@ _DAYS_AGO = {"today": 0, "yesterday": 1}
 
 
 def parse_since(text: str) -> dict[str, int]:
-    """Convert the value of ``--since`` to a query. Raises ValueError."""
+    """Convert ``--since`` (an entry number or a time) to query parameters. Raises ValueError."""
     if text.isdecimal():
         return {"since": int(text)}
     now = datetime.now().astimezone()
@@ -50,7 +50,7 @@ def parse_since(text: str) -> dict[str, int]:
 @tenant_filter
 @with_client
 def audit(client: Client, since: dict[str, int] | None, **query: Any) -> Report:
-    """Show the changes that operators have made."""
+    """Show the audit log of changes by operators."""
     entries = client.get("/v1/audit", given(query) | (since or {}))
     notice = ""
     if since and entries and len(entries) == query["limit"]:

@@ -89,7 +89,8 @@ def backup(client: Client, file: Path, encrypt_to: str | None) -> Report:
         "\nwgmap: no quorum confirms this backup: it has the changes up to index"
         f" {summary.index}, and lacks any enrolment, change or revocation that has not reached"
         f" {server}. If the other servers are lost for good, restore this server's"
-        " state directory, which may have more (docs/recovery.md); on etcd, see docs/etcd.md"
+        " state directory, which may have more (docs/operate/recovery.md); on etcd, see"
+        " docs/reference/etcd.md"
     )
     return Report(value, text, ExitCode.UNCONFIRMED, notice)
 
@@ -133,7 +134,7 @@ def restore(
 
 
 def send_restore(client: Client, opened: "Opened", revoked: list[str]) -> Report:
-    """Restore a backup into the client's empty cluster, and report the losses."""
+    """Restore a backup into an empty cluster, and report the data that the backup lacks."""
     from wgmap_cluster.cli import backup_file  # noqa: PLC0415  # slow to import
 
     body = backup_file.restore_request(opened.chunks, revoked, client.progress)
@@ -159,7 +160,7 @@ def _restore_report(view: "RestoredView", warnings: list[str]) -> Report:
 
 
 def _differences(view: "RestoredView", head: "Head") -> list[str]:
-    """Return a warning for each difference from the old cluster."""
+    """Return a warning for each difference between the restored cluster and the backed-up one."""
     lost = f"after {view['backup_time']}"
     if not head.confirmed:
         lost = "but had not reached the surviving server"

@@ -1,4 +1,4 @@
-"""Opens the files of a restore, and makes its request.
+"""Reads and decrypts backup files, and builds the API request that restores them.
 
 The admin process defines the format. Errors of the file system are raised as ConfigError.
 """
@@ -33,12 +33,12 @@ _SAFE_FILE_NAME = re.compile(r"\w[\w.-]*")
 
 
 class Opened(NamedTuple):
-    """A backup that is checked and decrypted."""
+    """A backup that has been verified and decrypted."""
 
     head: Head
     keys: list[Keys]
     chunks: list[bytes]  # a plain backup without the keys, which no other server must get
-    uncommitted: int = 0  # as in ``stopped_server.Salvage``
+    uncommitted: int = 0  # as in ``stopped_server.RecoveredState``
 
 
 def has_keys(path: Path) -> bool:
@@ -56,8 +56,8 @@ def open_source(path: Path, key_file: Path | None) -> Opened:
 
     if key_file is not None:
         raise ConfigError(f"{path} is a directory, whose keys are not encrypted: copy them")
-    salvage = stopped_server.read(path)
-    return load(path, salvage.chunks)._replace(uncommitted=salvage.uncommitted)
+    recovered = stopped_server.read(path)
+    return load(path, recovered.chunks)._replace(uncommitted=recovered.uncommitted)
 
 
 def load(path: Path, chunks: Iterable[bytes], key_file: Path | None = None) -> Opened:
@@ -93,7 +93,10 @@ def restore_request(chunks: list[bytes], revoked: list[str], progress: Progress)
 
 
 def read_peer_names(path: Path) -> list[str]:
-    """Return the first word of each line, sorted. Lines that start with # are comments."""
+    """Read a file of peer names, one at the start of each line, and return them sorted.
+
+    Lines that start with # are comments.
+    """
     data = b"".join(read_chunks(path))
     if len(data) > MAX_REVOKE_BYTES:
         raise ConfigError(f"{path}: over {MAX_REVOKE_BYTES} bytes")
@@ -132,7 +135,7 @@ def extract_keys(backup: Path, opened: Opened, keys_dir: Path) -> list[str]:
 def with_progress(
     chunks: Iterable[bytes], total_bytes: int | None, progress: Progress
 ) -> Iterator[bytes]:
-    """Yield the chunks, and show the number of their bytes."""
+    """Yield the chunks of a backup, and count their bytes on the progress line."""
     done_bytes = 0
     for chunk in chunks:
         yield chunk

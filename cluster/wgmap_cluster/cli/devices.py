@@ -27,7 +27,7 @@ from wgmap_cluster.cli.command import (
     yes_option,
 )
 from wgmap_cluster.cli.peers import list_options, list_report
-from wgmap_cluster.cli.registrar import registrar_for
+from wgmap_cluster.cli.trust.environment import registrar_for
 
 if TYPE_CHECKING:
     from wgmap_cluster.admin.api.devices import DeviceView
@@ -69,7 +69,7 @@ file_options = combine(
 
 @click.group()
 def device() -> None:
-    """Add, list and show devices with stock WireGuard, and replace their keys.
+    """Manage phones and routers that run stock WireGuard.
 
     A device is a peer, so `wgmap peer` renames, tags, suspends, revokes and deletes it.
     """
@@ -90,9 +90,11 @@ def device() -> None:
     "routes",
     multiple=True,
     metavar="PREFIX",
-    help="Network behind the device, such as its LAN, in the tenant's overlay. Repeatable.",
+    help="LAN behind the device (site-to-site), in the tenant's overlay. Repeatable.",
 )
-@click.option("--exit", is_flag=True, help="Send all of its traffic through the gateway.")
+@click.option(
+    "--exit", is_flag=True, help="Send all of its traffic through the gateway (full tunnel)."
+)
 @click.option(
     "--group", metavar="GROUP", help="Its gateway. Default: the only group with a gateway key."
 )
@@ -136,7 +138,7 @@ def add_device(client: Client, key: str | None, qr: Path | None, **options: Any)
 def rekey_device(
     client: Client, name: str, key: str | None, qr: Path | None, yes: bool, **query: Any
 ) -> None:
-    """Replace the key of a device that was lost, or whose file was, and print its new file.
+    """Replace the key of a lost device or configuration file, and print the new file.
 
     The old key stops working. The device keeps its name, addresses and tags.
     """
@@ -144,7 +146,7 @@ def rekey_device(
     def replace_key(public_key: str) -> "DeviceView":
         # The file is fetched first, so that no request can fail after the key has changed.
         view = _fetch_device(client, name, query)
-        confirm(client, f"Cut off whoever has the present key of {name}?", yes=yes)
+        confirm(client, f"Disconnect any device that uses the current key of {name}?", yes=yes)
         registrar = registrar_for(client, view["tenant"])
         result: SetView = registrar.set_peer(name, {"device_key": public_key})
         warnings = [*view["warnings"], *result["warnings"]]
@@ -167,7 +169,7 @@ def list_devices(client: Client, limit: int | None, **filters: Any) -> Report:
 @tenant_option
 @with_client
 def show_device(client: Client, name: str, **query: Any) -> Report:
-    """Print the file of a device again, without its private key."""
+    """Print a device's WireGuard configuration again, without its private key."""
     view = _fetch_device(client, name, query)
     notice = "; ".join((NO_PRIVATE_KEY, *_resolver_hints(view)))
     return Report(view, view["config"].rstrip("\n"), notice=notice, warnings=view["warnings"])
@@ -179,14 +181,17 @@ def _fetch_device(client: Client, name: str, query: dict[str, Any]) -> "DeviceVi
 
 
 def _with_own_file(view: "DeviceView") -> "DeviceView":
-    """Replace the server's text of the file with one that is rendered here."""
+    """Render a device's WireGuard configuration locally, replacing the server's untrusted text."""
     from wgmap_cluster.cli.peer_files import device_file  # noqa: PLC0415  # slow to import
 
     return {**view, "config": device_file(view)}
 
 
 def _resolver_hints(view: "DeviceView") -> list[str]:
-    """Name the resolver for a router, whose file has none. ``_with_own_file`` has checked it."""
+    """Return DNS forwarding hints for a router, whose configuration has no DNS line.
+
+    ``_with_own_file`` has validated the resolver's address.
+    """
     file = view["file"]
     if not file.get("routes"):
         return []
@@ -210,7 +215,7 @@ def _issue_file(
     qr: Path | None,
     rekey: str,
 ) -> None:
-    """Enrol the device's own public key or a new one, and print the file and its codes.
+    """Enrol the device's given or a new public key, and print its configuration and QR codes.
 
     Every failure that may leave a new key enrolled but unprinted says so, and names ``rekey``.
     """
@@ -244,7 +249,7 @@ def _issue_file(
             print_result({**view, "config": config}, config.rstrip("\n"), indent=2)
         except UnavailableError as error:
             raise UnavailableError(f"{error}; {advice}") from error
-        except OSError as error:  # Other commands take a closed pipe for success.
+        except OSError as error:  # Other commands treat a broken pipe as success.
             raise WgmapError(f"the file was not printed: {error.strerror}; {advice}") from error
         except KeyboardInterrupt:
             client.progress.stop()

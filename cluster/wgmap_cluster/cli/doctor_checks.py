@@ -18,19 +18,20 @@ from wgmap.addresses import Endpoint, IPAddress, literal_address
 from wgmap.cli import firewall_check
 from wgmap.cli.api_client import Client
 from wgmap.cli.checks import Finding, failed, passed, warned
-from wgmap.cli.firewall_check import STRANGERS, Opening, neighbours
+from wgmap.cli.firewall_check import EXTERNAL_SOURCES, Opening, neighbours
 from wgmap.config import load
 from wgmap.errors import ConfigError, WgmapError
 from wgmap.lisp.messages import LISP_PORT
 from wgmap.net import unix
 from wgmap.protocol.dns import DNS_PORT
 from wgmap.wg import keyfile
-from wgmap_cluster import certificates, membership_file
 from wgmap_cluster.admin.health import MIN_FREE_BYTES
 from wgmap_cluster.config import EtcdSection, ServerConfig
+from wgmap_cluster.listeners import certificates
 from wgmap_cluster.log import etcd
+from wgmap_cluster.membership import membership_file
+from wgmap_cluster.runtime.state_dir import CONTROL_KEY, MESH_KEY
 from wgmap_cluster.state.rows import Server
-from wgmap_cluster.state_dir import CONTROL_KEY, MESH_KEY
 
 if TYPE_CHECKING:
     from wgmap_cluster.admin.api.status import StatusView
@@ -139,7 +140,7 @@ def _check_state_dir(path: Path) -> Finding:
 
 
 def _check_secret_file(name: str, path: Path, load_file: Callable[[Path], object]) -> Finding:
-    """Load the file with the same function as the server."""
+    """Check that a file with a secret can be loaded, by the same function as the server uses."""
     try:
         load_file(path)
     except ConfigError as error:
@@ -184,7 +185,7 @@ def _check_interface(network: Path, name: str, port: int) -> Finding:
         advice = "the server creates it when it starts: systemctl status wgmap-server"
         return failed(name, "no such interface", advice)
     if port not in _bound_udp_ports(network):
-        return failed(name, f"nobody listens on UDP {port}", "systemctl restart wgmap-server")
+        return failed(name, f"no process listens on UDP {port}", "systemctl restart wgmap-server")
     forwarding = Path(f"/proc/sys/net/ipv6/conf/{name}/forwarding")
     if forwarding.exists() and forwarding.read_text().strip() == "1":
         advice = "only the firewall rules keep agents from reaching each other through this server"
@@ -193,7 +194,7 @@ def _check_interface(network: Path, name: str, port: int) -> Finding:
 
 
 def _check_firewall(config: ServerConfig) -> list[Finding]:
-    """Test the openings of this machine's firewall, if the server runs in our namespace."""
+    """Test that the firewall admits the server's traffic, if the server is in our namespace."""
     try:
         socket.if_nametoindex(config.control.interface)
         membership, own = membership_file.load(config)
@@ -204,18 +205,21 @@ def _check_firewall(config: ServerConfig) -> list[Finding]:
 
 
 def _openings(config: ServerConfig, own: Server, others: list[Server]) -> Iterator[Opening]:
-    """Yield the firewall's needed openings. The outer ports may be open only to some senders."""
+    """Yield the ports and interfaces that a map server's firewall must open.
+
+    The underlay ports may deliberately be open only to some source addresses.
+    """
     control = config.control
-    outside = [*STRANGERS, *neighbours(_underlay_addresses([own]))]
+    outside = [*EXTERNAL_SOURCES, *neighbours(_underlay_addresses([own]))]
     yield Opening("the tunnels of hosts", outside, control.port)
     if control.tls_port:
         yield Opening("hosts without UDP", outside, control.tls_port, "tcp")
     api = config.admin.listen
     if api and not api.address.is_loopback:
-        yield Opening("requests to the API from strangers", outside, api.port, "tcp")
+        yield Opening("requests to the API from unknown addresses", outside, api.port, "tcp")
     metrics = config.metrics.listen
     if isinstance(metrics, Endpoint) and not metrics.address.is_loopback:
-        purpose = "requests for metrics from strangers"
+        purpose = "requests for metrics from unknown addresses"
         yield Opening(purpose, outside, metrics.port, "tcp", only_for="Prometheus")
     hosts = neighbours([ip_address(own.control_address)])
     for purpose, port in (("joins and lookups", LISP_PORT), ("queries for names", DNS_PORT)):
@@ -240,7 +244,7 @@ def _underlay_addresses(servers: list[Server]) -> list[IPAddress]:
 def _check_map_service(network: Path, port: int) -> Finding:
     if port not in _bound_udp_ports(network):
         advice = "systemctl status wgmap-server; its log says why"
-        return failed("map service", f"nobody listens on UDP {port}", advice)
+        return failed("map service", f"no process listens on UDP {port}", advice)
     return passed("map service", f"UDP {port}")
 
 
@@ -300,7 +304,10 @@ def _check_versions(status: "StatusView") -> Finding:
 
 
 def _check_quorum(status: "StatusView") -> Finding:
-    """Fail if a server is unreachable, and warn if the cluster could not survive that."""
+    """Check the quorum: fail without a leader or with an unreachable server.
+
+    Warn if the cluster has too few servers to tolerate a failure.
+    """
     servers = status["servers"]
     if status["leader"] is None or any(server["state"] == "unreachable" for server in servers):
         return failed("quorum", status["health"]["text"], status["health"]["advice"])

@@ -34,7 +34,7 @@ def events(client: Client, follow: bool, after: str | None, tenant: str | None) 
 
 
 def _follow_events(client: Client, tenant: str | None, after: str | None) -> Iterator[Row]:
-    """Yield each new event once. A stream that ends is continued on any server that answers."""
+    """Yield each new event once, and resume on any reachable server when a stream ends."""
     last_failure = ""
     while True:
         try:

@@ -35,13 +35,13 @@ limit_option = click.option(
     "--max-tenants",
     type=int,
     metavar="N",
-    help="Number of tenants from which it takes no more: at first 250, at most 1,000.",
+    help="Maximum number of tenants: initially 250, at most 1,000.",
 )
 
 
 @click.group()
 def gateway() -> None:
-    """Add, list, show, change and delete shared gateways.
+    """Manage shared gateways, which serve many tenants' devices.
 
     A shared gateway is a pair of machines. A tenant is placed on one by its first device.
     """
@@ -52,7 +52,7 @@ def gateway() -> None:
 @click.option(
     "--address", required=True, metavar="ADDRESS", help="Floating IPv4 address of the pair."
 )
-@click.option("--key", required=True, metavar="KEY", help="Public half of the machines' key.")
+@click.option("--key", required=True, metavar="KEY", help="Public key of the two machines.")
 @limit_option
 @with_client
 def add_gateway(client: Client, **options: Any) -> Report:
@@ -85,7 +85,7 @@ def show_gateway(client: Client, name: str) -> Report:
 @limit_option
 @with_client
 def set_gateway(client: Client, name: str, **options: Any) -> Report:
-    """Change the number of tenants that a gateway takes."""
+    """Change the maximum number of tenants on a shared gateway."""
     changes = given(options)
     require_change(changes)
     return _report(client.change("PATCH", _path(name), changes))

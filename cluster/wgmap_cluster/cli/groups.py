@@ -1,4 +1,4 @@
-"""``wgmap group``: prefixes that one of several hosts holds, such as a gateway's or a LAN's."""
+"""``wgmap group``: failover groups, whose active member serves a gateway's or a LAN's prefixes."""
 
 from typing import TYPE_CHECKING, Any
 
@@ -22,9 +22,10 @@ from wgmap_cluster.cli.command import (
     yes_option,
 )
 from wgmap_cluster.cli.peers import revision_option
-from wgmap_cluster.cli.registrar import group_path, peer_path, registrar_for
 from wgmap_cluster.cli.tables import Row, format_fields, format_table
 from wgmap_cluster.cli.tags import confirm_tags, tag_change_options
+from wgmap_cluster.cli.trust.environment import registrar_for
+from wgmap_cluster.cli.trust.registrar import group_path, peer_path
 
 if TYPE_CHECKING:
     from wgmap_cluster.admin.api.groups import ChangedGroupView, GroupView
@@ -68,7 +69,7 @@ settings = combine(
     click.option(
         "--address",
         metavar="ADDRESS",
-        help="Floating address in the underlay. The member that has it holds the prefixes.",
+        help="Floating address in the underlay. The member that has it is the active one.",
     ),
     click.option(
         "--prefix",
@@ -102,7 +103,7 @@ settings = combine(
 
 @click.group()
 def group() -> None:
-    """Add, change, list, show and delete groups: gateways, and routers in pairs."""
+    """Manage groups: routers and gateways with failover."""
 
 
 @group.command("add")
@@ -159,7 +160,7 @@ def set_group(
 @tenant_filter
 @with_client
 def list_groups(client: Client, **filters: Any) -> Report:
-    """List the groups, and the members that hold them."""
+    """List the groups and their active members."""
     views: list[GroupView] = client.get("/v1/groups", given(filters))
     return Report(views, format_table(map(_row, views), LIST_COLUMNS))
 
@@ -169,7 +170,7 @@ def list_groups(client: Client, **filters: Any) -> Report:
 @tenant_option
 @with_client
 def show_group(client: Client, name: str, tenant: str | None) -> Report:
-    """Show a group with its members, and the room for devices."""
+    """Show a group with its members, and its capacity for devices."""
     view = fetch_group(client, name, tenant)
     return Report(view, _format_group(view))
 

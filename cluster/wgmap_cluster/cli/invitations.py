@@ -16,8 +16,8 @@ from wgmap_cluster.cli.command import (
     with_client,
 )
 from wgmap_cluster.cli.peers import shared_settings
-from wgmap_cluster.cli.registrar import registrar_for
 from wgmap_cluster.cli.tables import Row, format_duration, format_table
+from wgmap_cluster.cli.trust.environment import registrar_for
 
 COLUMNS = {
     "id": "id",
@@ -105,7 +105,7 @@ def withdraw_invitation(client: Client, invitation_id: str | None, person: str |
 
 
 def _reminders(withdrawn: Sequence[Row]) -> list[str]:
-    """Return a warning for each signed invitation, whose certificate no server can end."""
+    """Warn of each signed invitation: its certificate stays valid after the withdrawal."""
     return [
         f"the certificate in the invitation of {view['name']} stays valid; if it has leaked, delete"
         " or replace that peer with the signing key, and run wgmap trust renew twice"

@@ -28,7 +28,7 @@ CLIENT_VARIABLE = "WGMAP_CLIENT_ID"
     help=f"This cluster's client at the provider. Default: ${CLIENT_VARIABLE}.",
 )
 def login(issuer: str | None, client_id: str | None) -> ExitCode:
-    """Sign in with your company's identity provider.
+    """Sign in with SSO (OpenID Connect).
 
     Confirm the printed code in a browser, on any machine. Later commands for the same servers then
     need no token.
@@ -65,7 +65,10 @@ def login(issuer: str | None, client_id: str | None) -> ExitCode:
 
 @click.command()
 def logout() -> ExitCode:
-    """Forget the sign-in, and tell the provider to renew it no more."""
+    """Sign out of SSO.
+
+    This deletes the saved session, and tells the identity provider not to renew it.
+    """
     with sign_in.locked():
         signed_in = sign_in.load()
         sign_in.path().unlink(missing_ok=True)

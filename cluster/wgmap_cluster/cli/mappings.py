@@ -99,7 +99,7 @@ def show_mapping(client: Client, prefix: str, tenant: str | None) -> Report:
 
 
 def resolve_eid(client: Client, eid: str, tenant: str | None) -> "ResolveView":
-    """Look up an address or prefix. A peer's name stands for its own address, in its tenant."""
+    """Look up the mapping of an overlay address, a prefix, or a named peer's own address."""
     if _PEER_NAME.fullmatch(eid):
         peer = _fetch_named_peer(client, eid, tenant)
         eid = min(peer["prefixes"], key=lambda prefix: parse_network(prefix).num_addresses)
@@ -123,7 +123,7 @@ def _fetch_named_peer(client: Client, name: str, tenant: str | None) -> "PeerDet
 
 
 def _tenant_by_domain(client: Client, name: str, tenant: str | None) -> "TenantView | None":
-    """Return the tenant with the longest domain that ends a name. Raises ConflictError."""
+    """Return the tenant whose domain is the longest suffix of a DNS name. Raises ConflictError."""
     views: list[TenantView] = client.get("/v1/tenants")
     by_domain: dict[str, list[TenantView]] = {}
     for view in views:

@@ -1,7 +1,7 @@
-"""Renders the files of devices and agents from a server's answer, which is not trusted.
+"""Renders the configuration files of devices and agents from a server's untrusted answer.
 
-Root installs these files on other machines. A server must not add a command to a device's file, nor
-to an agent's a path, or a setting by which the host consents to something.
+Root installs these files on other machines. So a server must not be able to inject a command into a
+device's file, or into an agent's file a path or a setting that gives the host's consent.
 """
 
 import re
@@ -12,7 +12,7 @@ from pydantic import StringConstraints
 
 from wgmap.config import Section, check, parse, to_toml
 from wgmap.errors import ConfigError, WgmapError
-from wgmap_cluster.device_file import DeviceFile
+from wgmap_cluster.peer_config.device_file import DeviceFile
 
 # A name, key, address, prefix or endpoint. The agent parses it when it reads its file.
 _Word: TypeAlias = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9_.:/+=\[\]-]+$")]
@@ -44,7 +44,10 @@ class _Server(Section):
 
 
 class _AgentFile(Section):
-    """The settings of ``agent_config.render_identity``. A plain LISP client has none."""
+    """The settings that a server may put into an identity file; none for a plain LISP client.
+
+    They are those of ``agent_config.render_identity``.
+    """
 
     agent: _Agent | None = None
     names: _Names | None = None
@@ -53,7 +56,7 @@ class _AgentFile(Section):
 
 
 def device_file(view: Mapping[str, Any]) -> str:
-    """Return the file of the device in a server's answer. Raises WgmapError."""
+    """Render a device's WireGuard configuration from a server's answer. Raises WgmapError."""
     try:
         return check(view.get("file", {}), DeviceFile, "the device's file").render()
     except ConfigError as error:
@@ -61,7 +64,7 @@ def device_file(view: Mapping[str, Any]) -> str:
 
 
 def agent_file(text: str) -> str:
-    """Return the comments and settings of a server's TOML, written anew. Raises WgmapError."""
+    """Validate a server's identity file (TOML), and render it again locally. Raises WgmapError."""
     try:
         settings = parse(text.encode(errors="replace"), _AgentFile, "the agent's file")
     except ConfigError as error:

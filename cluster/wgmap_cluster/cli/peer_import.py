@@ -39,7 +39,7 @@ _NO_ORIGIN = Origin("", "", "")
 
 
 class PeerLine(NamedTuple):
-    """A validated line of the file."""
+    """One validated line of the import file, which describes one peer."""
 
     number: int
     text: bytes
@@ -107,7 +107,7 @@ def _parse_peer(text: bytes, line_numbers: dict[object, int]) -> Enrolment:
 
 
 def _split_batches(lines: list[PeerLine]) -> Iterator[list[PeerLine]]:
-    """Yield consecutive lines that fit into one request and into one log command."""
+    """Split the import into batches that each fit into one API request and one log command."""
     batch: list[PeerLine] = []
     body_bytes = _ENVELOPE_BYTES
     command_bytes = _ENVELOPE_BYTES

@@ -28,15 +28,16 @@ from wgmap_cluster.cli.command import (
     with_client,
     yes_option,
 )
-from wgmap_cluster.cli.registrar import peer_path, registrar_for
 from wgmap_cluster.cli.tables import Columns, format_fields, format_table
 from wgmap_cluster.cli.tags import confirm_tags, tag_change_options
+from wgmap_cluster.cli.trust.environment import registrar_for
+from wgmap_cluster.cli.trust.registrar import peer_path
 
 if TYPE_CHECKING:
     from wgmap_cluster.admin.api.peers import AddedView, PeerDetailView, PeerView, SetView
 
 PAGE_SIZE = 1000  # the API's maximum
-TERMINAL_ROWS = 100  # of a list, unless --limit is given
+TERMINAL_ROWS = 100  # rows that a list shows on a terminal, unless --limit is given
 LIST_COLUMNS = {
     "name": "name",
     "tenant": "tenant",
@@ -84,6 +85,14 @@ FIELDS_OF_KIND = {
     "host": set(DETAIL_FIELDS.values()) - {"device_key"},
     "group": _COMMON_FIELDS,
     "device": _COMMON_FIELDS | {"device_key", "group"},
+}
+# The fields of a peer that show the effect of a change, if they are named unlike the request's.
+FIELDS_OF_CHANGE = {
+    "routes": ("prefixes",),
+    "add_tags": ("tags",),
+    "remove_tags": ("tags",),
+    "move_to": ("tenant", "prefixes"),
+    "lisp_key": ("lisp_auth",),
 }
 MAPPING_COLUMNS = {
     "mapping": "prefix",
@@ -169,7 +178,7 @@ revision_option = click.option(
 
 @click.group()
 def peer() -> None:
-    """Enrol, change, list, show, suspend, revoke and delete peers."""
+    """Manage peers: hosts, their routes, tags and access."""
 
 
 @peer.command("add")
@@ -201,7 +210,7 @@ def add_peer(client: Client, **options: Any) -> Report:
     "routes",
     multiple=True,
     metavar="PREFIX",
-    help="Network behind the peer; its addresses stay. Its host must offer it. Repeatable.",
+    help="LAN behind the peer (site-to-site), which its host must offer. Repeatable.",
 )
 @click.option("--no-routes", is_flag=True, help="Remove all networks behind the peer.")
 @click.option("--no-allowed-endpoints", is_flag=True, help="Clear the list of allowed endpoints.")
@@ -223,7 +232,8 @@ def set_peer(
     """Change the settings of a peer.
 
     A repeatable option replaces the whole list. A new control key removes the peer's mappings until
-    the peer registers again. A change of tags first shows the pairs in contact that it cuts.
+    the peer registers again. A change of tags first lists the connected peers that the ACL
+    would then cut off.
     """
     registrar = registrar_for(client, tenant)
     no_routes = options.pop("no_routes")
@@ -242,7 +252,7 @@ def set_peer(
     confirm_tags(client, peer_path(current_name, registrar.tenant, "/diff"), changes, yes=yes)
     result: SetView = registrar.set_peer(current_name, changes, revision)
     value = {**result["peer"], "changed": result["changed"]}
-    return Report(value, _format_peer(result["peer"]), warnings=result["warnings"])
+    return Report(value, _format_change(result, changes), warnings=result["warnings"])
 
 
 # `peer list` and `device list` take these:
@@ -315,7 +325,7 @@ target_options = combine(name_argument, tenant_option, revision_option)
 @target_options
 @with_client
 def suspend_peer(client: Client, name: str, tenant: str | None, revision: int | None) -> Report:
-    """Cut a peer off until it is resumed.
+    """Disconnect a peer until it is resumed.
 
     It keeps its name and addresses. The exit code is 3 if a server has not confirmed it in time.
     """
@@ -327,7 +337,7 @@ def suspend_peer(client: Client, name: str, tenant: str | None, revision: int | 
 @target_options
 @with_client
 def resume_peer(client: Client, name: str, tenant: str | None, revision: int | None) -> Report:
-    """Let a suspended peer take part again."""
+    """Let a suspended peer connect again."""
     result = client.change("POST", peer_path(name, tenant, "/resume"), {}, revision)
     return confirmed_report(result, "resumed")
 
@@ -339,12 +349,12 @@ def resume_peer(client: Client, name: str, tenant: str | None, revision: int | N
 def revoke_peer(
     client: Client, name: str, tenant: str | None, revision: int | None, yes: bool
 ) -> Report:
-    """Cut a peer off, and bar its key permanently.
+    """Disconnect a peer, and block its key permanently.
 
     Its name and addresses become free. The exit code is 3 if a server has not confirmed the
     revocation in time.
     """
-    confirm(client, f"Cut {name} off, and bar its key permanently?", yes=yes)
+    confirm(client, f"Disconnect {name}, and block its key permanently?", yes=yes)
     client.progress.say(f"waiting until every server has revoked {name}")
     result = registrar_for(client, tenant).end(name, revision, revokes=True)
     return confirmed_report(result, "revoked")
@@ -357,12 +367,12 @@ def revoke_peer(
 def delete_peer(
     client: Client, name: str, tenant: str | None, revision: int | None, yes: bool
 ) -> Report:
-    """Cut a peer off, and free its name and addresses.
+    """Disconnect a peer, and free its name and addresses.
 
     Its host can join again with a new invitation. The exit code is 3 if a server has not confirmed
     the deletion in time.
     """
-    confirm(client, f"Cut {name} off, and delete it?", yes=yes)
+    confirm(client, f"Disconnect {name}, and delete it?", yes=yes)
     result = registrar_for(client, tenant).end(name, revision)
     return confirmed_report(result, "deleted")
 
@@ -412,7 +422,7 @@ def fetch_peers(client: Client, filters: dict[str, Any], page_size: int) -> "Ite
 
 
 def _cursor(view: "PeerView") -> str:
-    """Return a peer's position in a list. A bare name would skip those in later tenants."""
+    """Return the pagination cursor after a peer; a bare name would skip later tenants' peers."""
     return f"{view['name']},{view['tenant']}"
 
 
@@ -444,13 +454,23 @@ def _format_peer(view: "PeerDetailView") -> str:
     fields = {title: field for title, field in DETAIL_FIELDS.items() if field in shown}
     if view["signed"] or view["signing_problem"]:
         fields["signed"] = "signed"
-    paragraphs = [format_fields(view, fields)]
-    if view["signing_problem"]:
-        paragraphs.append(bad(view["signing_problem"]))
-    if view["refusal"]:
-        paragraphs.append(bad(f"its host says: {view['refusal']}"))
-    if view["cloned"]:
-        paragraphs.append(bad(view["cloned"]))
+    paragraphs = [format_fields(view, fields), *_format_problems(view)]
     if view["mappings"]:
         paragraphs.append(format_table(view["mappings"], MAPPING_COLUMNS))
     return "\n\n".join(paragraphs)
+
+
+def _format_change(result: "SetView", changes: Mapping[str, Any]) -> str:
+    """Say whether the peer has changed, and show the new values of the settings in the request."""
+    view = result["peer"]
+    lines = [f"{view['name']} is {'updated' if result['changed'] else 'unchanged'}"]
+    affected = {field for name in changes for field in FIELDS_OF_CHANGE.get(name, (name,))}
+    fields = {title: field for title, field in DETAIL_FIELDS.items() if field in affected}
+    if values := format_fields(view, fields):  # An empty description is left out.
+        lines.append(values)
+    return "\n".join([*lines, *_format_problems(view)])
+
+
+def _format_problems(view: "PeerDetailView") -> list[str]:
+    refusal = view["refusal"] and f"its host says: {view['refusal']}"
+    return [bad(text) for text in (view["signing_problem"], refusal, view["cloned"]) if text]

@@ -27,7 +27,7 @@ _RESET = "\033[0m"
 
 
 def show_on_terminal(text: str) -> None:
-    """Draw the code on standard error, if that is a terminal."""
+    """Draw a QR code on standard error, if that is a terminal."""
     if sys.stderr is None or not sys.stderr.isatty():  # None: it is closed.
         return
     if len(text.encode()) > MAX_BYTES:
@@ -41,7 +41,7 @@ def show_on_terminal(text: str) -> None:
 
 @contextmanager
 def image_file(path: Path) -> Iterator[Callable[[str], None]]:
-    """Yield the function that writes the code of a text to a PNG or SVG file with mode 0600.
+    """Yield a function that writes a text as a QR code to a PNG or SVG file with mode 0600.
 
     A bad path raises ConfigError on entry, before the caller has enrolled anything. An existing
     file stays until the function replaces it. The function raises WgmapError.
@@ -74,5 +74,5 @@ def image_file(path: Path) -> Iterator[Callable[[str], None]]:
 def _encode(text: str) -> "QRCode":
     import segno  # noqa: PLC0415  # Other commands should not pay for its import.
 
-    # A screen is not scratched, and the lowest level of correction gives the smallest code.
+    # A code on a screen is not damaged, so use the lowest error correction, for the smallest code.
     return segno.make_qr(text, error="L")

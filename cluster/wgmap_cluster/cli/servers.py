@@ -28,7 +28,7 @@ name_argument = click.argument("name", help="Name of the server.")
 
 @click.group()
 def server() -> None:
-    """List, invite and remove servers, and transfer leadership."""
+    """List, invite and remove servers, or move the leadership."""
 
 
 @server.command("list")
@@ -47,7 +47,7 @@ def invite_server(client: Client, name: str, replace: bool, valid_s: int) -> Rep
     """Print an invitation with which a machine becomes a server.
 
     Only the invitation is printed on standard output, so it can be piped into `wgmap-server join`.
-    Its holder gets all of the cluster's data and rights.
+    Whoever has it gets all of the cluster's data and rights.
     """
     body = {"name": name, "replace": replace, "valid_s": valid_s}
     created: InvitedView = client.change("POST", "/v1/server-invitations", body)

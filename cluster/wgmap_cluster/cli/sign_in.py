@@ -1,4 +1,4 @@
-"""A person's sign-in on a workstation: the device flow (RFC 8628), its file, and its renewal.
+"""SSO on a workstation: the OAuth device flow (RFC 8628), the saved session, and its refresh.
 
 The ID token goes only to the servers that were named at the sign-in, and the refresh token only to
 the provider. The token is not verified here; the servers do that.
@@ -34,7 +34,7 @@ _DEVICE_GRANT = "urn:ietf:params:oauth:grant-type:device_code"
 
 @dataclass(frozen=True)
 class SignIn:
-    """The content of the file."""
+    """A saved SSO session: its servers, the provider's endpoints, and the ID and refresh tokens."""
 
     servers: list[str]
     client_id: str
@@ -49,7 +49,10 @@ class SignIn:
 def run_device_flow(
     settings: Mapping[str, str], servers: list[str], tell: Callable[[str], None]
 ) -> SignIn:
-    """Show a code through ``tell``, and wait until a person confirms it. Raises WgmapError."""
+    """Run the OAuth device flow, and wait until the user confirms its code. Raises WgmapError.
+
+    ``tell`` shows the code to the user.
+    """
     issuer = settings["issuer"]
     client = {"client_id": settings["client_id"]}
     with _provider_errors(issuer):
@@ -111,7 +114,7 @@ def _with_tokens(sign_in: SignIn, answer: Mapping[str, Any]) -> SignIn:
 
 
 def current_token(servers: Sequence[str]) -> str:
-    """Return the ID token for these servers, renewed if that is due. Raises WgmapError."""
+    """Return the ID token for these servers, refreshing it if that is due. Raises WgmapError."""
     with locked():
         sign_in = load()
         if sign_in is None or not set(servers) <= set(sign_in.servers):
@@ -139,7 +142,7 @@ def _renew(sign_in: SignIn) -> SignIn:
 
 
 def revoke(sign_in: SignIn) -> None:
-    """End the refresh token, if the provider offers that (RFC 7009). Raises WgmapError."""
+    """Revoke the refresh token, if the provider supports that (RFC 7009). Raises WgmapError."""
     if sign_in.refresh_token and sign_in.revocation_endpoint:
         form = {"client_id": sign_in.client_id, "token": sign_in.refresh_token}
         with _provider_errors(sign_in.revocation_endpoint):
@@ -147,14 +150,14 @@ def revoke(sign_in: SignIn) -> None:
 
 
 def path() -> Path:
-    """Return the place of the file, by the XDG Base Directory Specification."""
+    """Return the path of the saved SSO session, by the XDG Base Directory Specification."""
     base = os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state"
     return Path(base, "wgmap/sign-in.json")
 
 
 @contextmanager
 def locked() -> Iterator[None]:
-    """Exclude other commands: a provider ends a sign-in whose refresh token is used twice."""
+    """Lock the saved session: a provider ends a session whose refresh token is used twice."""
     try:
         path().parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         with path().with_suffix(".lock").open("w") as lock:
@@ -165,7 +168,7 @@ def locked() -> Iterator[None]:
 
 
 def load() -> SignIn | None:
-    """Return the sign-in, or None if the file is missing or damaged."""
+    """Return the saved SSO session, or None if its file is missing or corrupt."""
     try:
         return SignIn(**json.loads(path().read_bytes()))
     except (FileNotFoundError, TypeError, ValueError):
@@ -173,14 +176,14 @@ def load() -> SignIn | None:
 
 
 def save(sign_in: SignIn) -> None:
-    """Replace the file by one that only its owner can read."""
+    """Save the SSO session in a file that only its owner can read."""
     with tempfile.NamedTemporaryFile("w", dir=path().parent, delete=False) as file:
         json.dump(asdict(sign_in), file)
     Path(file.name).replace(path())
 
 
 def _ask(url: str, form: Mapping[str, str] | None = None) -> dict[str, Any]:
-    """Get a document or post a form, always over TLS. An OAuth error is returned like a result."""
+    """Send a GET or a form POST to the identity provider over TLS; also return OAuth errors."""
     parts = urlsplit(url)
     target = f"{parts.path}?{parts.query}" if parts.query else parts.path
     with closing(http.client.HTTPSConnection(parts.netloc, timeout=TIMEOUT_S)) as connection:

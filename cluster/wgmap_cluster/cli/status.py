@@ -41,11 +41,11 @@ SERVER_COLUMNS = {
 @click.option(
     "--servers-only",
     is_flag=True,
-    help="Judge only the map servers. The outage of a shared gateway or a group is then a warning.",
+    help="Check only the map servers. The outage of a shared gateway or a group is then a warning.",
 )
 @with_client
 def status(client: Client, check: bool, servers_only: bool) -> Report:
-    """Show the cluster as this server sees it."""
+    """Show the cluster's health, as this server sees it."""
     view: StatusView = client.get("/v1/status", {"servers_only": "true"} if servers_only else None)
     fields = CLUSTER_FIELDS | ({"signed": "signed"} if view["signed"] else {})
     paragraphs = (
@@ -59,7 +59,7 @@ def status(client: Client, check: bool, servers_only: bool) -> Report:
 
 
 def _server_rows(view: "StatusView") -> Iterator[Row]:
-    """Yield each server with the number of log entries by which it trails the most advanced."""
+    """Yield a table row for each server, with its replication lag in log entries."""
     newest_index = max(server["applied_index"] or 0 for server in view["servers"])
     for server in view["servers"]:
         index = server["applied_index"]

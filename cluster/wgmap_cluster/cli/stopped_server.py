@@ -4,24 +4,24 @@ from pathlib import Path
 from typing import NamedTuple
 
 from wgmap.errors import ConfigError, ConflictError
-from wgmap_cluster import state_dir
 from wgmap_cluster.admin import backup
 from wgmap_cluster.log.interface import LogError
 from wgmap_cluster.log.raft.directory import replay
+from wgmap_cluster.runtime import state_dir
 from wgmap_cluster.state.machine import Machine, SnapshotError
 
 _ADVICE = "give a backup file, or the intact state directory of a stopped server"
 
 
-class Salvage(NamedTuple):
-    """The content of a state directory."""
+class RecoveredState(NamedTuple):
+    """The state that was recovered from a stopped server's state directory, as a backup."""
 
     chunks: list[bytes]  # a backup
     uncommitted: int  # commands in it that the server had stored, but did not know to be committed
 
 
-def read(directory: Path) -> Salvage:
-    """Read a state directory without changing it.
+def read(directory: Path) -> RecoveredState:
+    """Convert a stopped server's state directory into a backup, without modifying the directory.
 
     The same files always give the same bytes, so that an interrupted restore can be continued.
     Raises ConflictError if a server uses the directory, and ConfigError if it has no usable state.
@@ -41,7 +41,7 @@ def read(directory: Path) -> Salvage:
     # The log has no times, so the last entry of the audit trail dates the state.
     wall = state.audit[max(state.audit)].wall if state.audit else "an unknown time"
     chunks = backup.write(state, machine.index, wall, server="", encryption=None, confirmed=False)
-    return Salvage(list(chunks), uncommitted)
+    return RecoveredState(list(chunks), uncommitted)
 
 
 def _require_stopped(directory: Path) -> None:

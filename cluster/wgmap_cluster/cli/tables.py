@@ -43,7 +43,7 @@ def format_fields(row: Row, columns: Columns) -> str:
 
 
 def _used(columns: Columns, rows: list[Row]) -> Columns:
-    """Return the columns, without the description if no row has one.
+    """Return a table's columns, without the description column if no row has a description.
 
     That column must be the last: its text has spaces, and characters of any width and direction.
     """
@@ -81,7 +81,7 @@ def _format_scalar(field: str, value: Any) -> str:
 
 
 def format_age(time: str) -> str:
-    """Format the duration since a time of RFC 3339."""
+    """Format the time that has passed since an RFC 3339 timestamp."""
     age = datetime.now(UTC) - datetime.fromisoformat(time)
     return format_duration(max(0, int(age.total_seconds())))
 

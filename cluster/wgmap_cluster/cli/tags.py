@@ -1,4 +1,4 @@
-"""The changes of tags in ``wgmap peer set`` and ``wgmap group set``: options and the preview."""
+"""Tag options of ``wgmap peer set`` and ``wgmap group set``, and a preview of their ACL effect."""
 
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
@@ -35,9 +35,10 @@ tag_change_options = combine(
 
 
 def confirm_tags(client: Client, diff_path: str, changes: Mapping[str, Any], *, yes: bool) -> None:
-    """Show the pairs that changes would cut and the tags that ``--tag`` would drop, and ask.
+    """Preview a tag change, and ask for confirmation. Raises WgmapError if it is declined.
 
-    Without any, nothing is printed. Raises WgmapError for a no.
+    The preview lists the pairs of peers that would lose access, and the tags that ``--tag`` would
+    remove. If there are none, nothing is printed.
     """
     body = {field: changes[field] for field in _FIELDS if field in changes}
     if not body:

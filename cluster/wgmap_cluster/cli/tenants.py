@@ -114,7 +114,7 @@ tenant_argument = click.argument("tenant", help="Name of the tenant.")
 
 @click.group("tenant")
 def tenants() -> None:
-    """Add, list, show, change, suspend and delete tenants.
+    """Manage tenants: one isolated VPN for each customer.
 
     Each tenant has its own addresses, names of peers and invitations.
     """
@@ -195,7 +195,7 @@ def set_tenant(
 @tenant_argument
 @with_client
 def suspend_tenant(client: Client, tenant: str) -> Report:
-    """Cut all peers of a tenant off until it is resumed.
+    """Disconnect all peers of a tenant until it is resumed.
 
     No host can join meanwhile, and the tenant's tokens can only read.
     """
@@ -206,7 +206,7 @@ def suspend_tenant(client: Client, tenant: str) -> Report:
 @tenant_argument
 @with_client
 def resume_tenant(client: Client, tenant: str) -> Report:
-    """Let a suspended tenant work again."""
+    """Let a suspended tenant's peers connect again."""
     return confirmed_report(client.change("POST", f"{_path(tenant)}/resume", {}), "resumed")
 
 
@@ -233,7 +233,7 @@ def delete_tenant(client: Client, tenant: str, with_peers: bool, yes: bool) -> R
 
 
 def _name_unconfirmed(report: Report, gateway: str | None, seats: list[int]) -> Report:
-    """Add a warning for each machine that may have kept the tenant, and the exit code for that."""
+    """Add a warning and exit code 3 if a shared gateway's machine may still serve the tenant."""
     warnings = [
         f"the machine in seat {seat} of gateway {gateway} has not confirmed this, and may"
         " still serve the tenant, with its exit. Stop it, or restore its access to the API"

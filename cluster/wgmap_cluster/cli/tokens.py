@@ -16,7 +16,7 @@ COLUMNS = {"name": "name", "role": "role", "tenant": "tenant", "expires": "expir
 
 @click.group()
 def token() -> None:
-    """Create, list and revoke tokens for the API over TCP."""
+    """Create, list and revoke API tokens."""
 
 
 @token.command("create")

@@ -38,10 +38,10 @@ MAX_EVENTS = 5
 
 
 class Step(NamedTuple):
-    """One condition on a packet's way. The field names are the keys of the JSON output."""
+    """One check on a packet's path. The field names are the keys of the JSON output."""
 
     step: str
-    ok: bool | None  # whether the packet passes; None if that is unknown
+    ok: bool | None  # whether the packet gets past this step; None if that is unknown
     detail: str
 
 
@@ -78,7 +78,7 @@ def trace(client: Client, eid: str, source: str | None, tenant: str | None) -> R
         steps.insert(0, _source_step(sender, tenant))
         if peer is not None and steps[0].ok is not False:
             steps += _policy_steps(client, source, eid, tenant)
-        # The servers' notifications are not among the things that a tenant may see.
+        # A tenant's token may not read the servers' notifications.
         is_notified = peer is not None and sender["kind"] == "host"
         if is_notified and client.get("/v1/whoami")["tenant"] is None:
             query = {"peer": source, "other": peer, "tenant": tenant}
@@ -126,9 +126,9 @@ def _source_step(peer: "PeerView", tenant: str) -> Step:
 
 
 def _policy_steps(client: Client, source: str, eid: str, tenant: str) -> Iterator[Step]:
-    """Show the rules that let the source connect to any port, if the tenant has a policy.
+    """Yield the trace step with the ACL's verdict for any port, if the tenant has a policy.
 
-    A prefix is judged by its first address.
+    A destination prefix is judged by its first address.
     """
     query = {"source": source, "destination": ip_network(eid)[0], "tenant": tenant}
     try:
@@ -169,7 +169,10 @@ def _is_free_in_pool(client: Client, owner: "PeerView", eid: str) -> bool:
 
 
 def _presence_step(step: str, peer: "PeerView") -> Step:
-    """Stop at an offline peer. One that was never seen may have connected a moment ago."""
+    """Return the trace step that checks whether a peer is online.
+
+    An offline peer fails it. A peer that was never seen does not, as it may have just connected.
+    """
     name = peer["name"]
     if peer["kind"] == "group":
         return Step(step, True, f"the group {name}")
@@ -199,7 +202,7 @@ def _quorum_step(view: "ResolveView") -> Step:
 
 
 def _contact_steps(view: "ContactsView", source: str, peer: str) -> Iterator[Step]:
-    """Show which servers notified each of the two peers about the other."""
+    """Return the trace steps that show which servers notified each peer about the other."""
     contacts = {(row["peer"], row["notified_about"]): row for row in view["contacts"]}
     unreachable = ", ".join(view["unreachable_servers"])
     suffix = f" (no response from {unreachable})" if unreachable else ""
@@ -210,7 +213,7 @@ def _contact_steps(view: "ContactsView", source: str, peer: str) -> Iterator[Ste
 
 
 def _is_acknowledged(contact: "ContactView | None") -> bool | None:
-    """Return whether the agent acknowledged, or None if that is pending or it was not notified."""
+    """Return whether an agent acknowledged a notification; None if pending or not sent."""
     if contact is None:
         return None
     states = {notification["state"] for notification in contact["notifications"]}

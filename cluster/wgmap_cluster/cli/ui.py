@@ -12,7 +12,7 @@ from wgmap_cluster.cli.command import with_client
 @click.option("--admin", is_flag=True, help="Give it the role admin, to make tenants and tokens.")
 @with_client
 def ui(client: Client, port: int, read_only: bool, admin: bool) -> None:
-    """Show the cluster in a browser on this host."""
+    """Serve the web UI to a browser on this host."""
     from wgmap_cluster.cli import ui_proxy  # noqa: PLC0415  # slow to import
     from wgmap_cluster.state.rows import Role  # noqa: PLC0415  # likewise
 

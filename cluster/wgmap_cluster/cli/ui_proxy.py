@@ -72,7 +72,7 @@ class Proxy:
         return await self._forward(request)
 
     def bind_port(self, port: int) -> str:
-        """Accept requests for this port from now on, and return the link to open."""
+        """Set the proxy's local port, and return the single-use link for the browser."""
         self._hosts = frozenset((f"{HOST}:{port}", f"localhost:{port}"))
         return f"http://{HOST}:{port}/#once={self._code}"
 

@@ -1,4 +1,4 @@
-"""Tells when WireGuard peers were last heard, and which have been silent for too long."""
+"""Tracks when WireGuard peers last sent a packet, and which have been silent for too long."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -18,7 +18,7 @@ class Activity:
     """
 
     last_active_at: float  # A reset counts as activity too.
-    resets: int = 0  # since the peer was last heard; each starts a handshake
+    resets: int = 0  # since the peer was last seen; each starts a handshake
     counters: tuple[int, float | None] = (0, None)  # received bytes, and the last handshake
 
     def update(self, now: float, peer: PeerState) -> None:
@@ -30,9 +30,9 @@ class Activity:
             self.counters = counters
 
     def reset_if_silent(self, now: float, timeout_s: float) -> bool:
-        """Count a reset and return True if the peer was silent for ``timeout_s``.
+        """Return True if the peer was silent for ``timeout_s``, and then restart that timer.
 
-        The caller must then reset the peer on the interface.
+        This is counted as a reset: the caller must remove the WireGuard peer and add it again.
         """
         if now - self.last_active_at < timeout_s:
             return False
@@ -42,15 +42,16 @@ class Activity:
 
 
 class ReceivedBytes:
-    """Follows the counters of received bytes, which every keepalive of an agent raises."""
+    """Tracks the peers' WireGuard RX byte counters, which every keepalive of an agent raises."""
 
     def __init__(self) -> None:
         self._counters: dict[int, int] = {}  # by peer number
 
     def update(self, keys: Iterable[tuple[int, PublicKey]], dump: Dump) -> list[int]:
-        """Return the peers that were heard since the last dump. Raises WireGuardError.
+        """Return the peers whose RX counter rose since the last dump. Raises WireGuardError.
 
-        A first reading may be of any age, and a reset sets the counter to 0. Neither counts.
+        A peer's first reading does not count, since its bytes may be old. Neither does a drop to 0,
+        which only means that the peer was removed and added again.
         """
         former = self._counters
         self._counters = {number: dump.rx_bytes(key) for number, key in keys}

@@ -2,7 +2,7 @@
 
 The firewall admits only LISP and DNS from control tunnels, Raft from the mesh, and pings. Without
 it, anybody with a control key could reach every port of this host, bypassing the host's own
-firewall, and any local user could speak as this server. docs/packet-filter.md has its table.
+firewall, and any local user could speak as this server. docs/internals/packet-filter.md has more.
 
 The relay forwards WireGuard packets from one control tunnel into another, inside the kernel and
 without making the host a router. WireGuard's allowed IPs choose the outgoing tunnel. They also
@@ -33,7 +33,7 @@ from wgmap.protocol import nat_probe, search
 from wgmap.protocol.dns import DNS_PORT
 from wgmap_cluster.config import ControlSection
 from wgmap_cluster.interfaces.setup import TunnelSpec, interface_index
-from wgmap_cluster.rate_limit import TENANT_SHARE
+from wgmap_cluster.runtime.rate_limit import TENANT_SHARE
 from wgmap_cluster.state.prefixes import MESH_BITS
 
 CONTROL_TABLE = "wgmap_control"  # of the family netdev
@@ -45,13 +45,13 @@ HOST_RATE = (10_000, 6000)
 # For a tenant that floods the responder: packets a second from all its hosts, and from each.
 THROTTLED_TENANT_RATE = 6000
 THROTTLED_HOST_RATE = 1000
-THROTTLED_GATEWAYS_RATE = 1500  # Its gateways count apart, so that they learn of revoked devices.
-THROTTLED_INVITATIONS_RATE = 400  # So do its invitations, which keep their tunnels after their end.
+THROTTLED_GATEWAYS_RATE = 1500  # Its gateways have a separate limit, to learn of revocations.
+THROTTLED_INVITATIONS_RATE = 400  # So do its invitations, whose tunnels outlive their expiry.
 THROTTLE_S = 600
 # NAT probes and searches of one source: per second, and burst. The responder answers fewer.
 RAW_SOURCE_RATE = (600, 2200)
 SECOND_PORT_FLOWS = 1024  # to ``also_port``, from one IPv4 address or IPv6 /48
-ALL_SECOND_PORT_FLOWS = 131_072  # half of the kernel's usual table of connections
+ALL_SECOND_PORT_FLOWS = 131_072  # half of the kernel's usual conntrack table
 _HTTPS_PORT = 443
 _RELAY_METER_S = 60
 _GATEWAY_BIT = 1 << 30  # in the mark of a throttled packet, whose lower bits tell tenants apart
@@ -72,13 +72,13 @@ _LOG = Log("interfaces.firewall")
 
 
 class FirewallError(WgmapError):
-    """nft cannot change or read the elements and counters of the rules."""
+    """The nft command has failed to change or read set elements or counters."""
 
 
 def render(
     control: ControlSection, spec: TunnelSpec, mesh: TunnelSpec | None, raft_port: int
 ) -> dict[str, str]:
-    """Return the text of CONTROL_TABLE and of PORTS_TABLE, by their names."""
+    """Return the nftables source of CONTROL_TABLE and of PORTS_TABLE, by table name."""
     return {
         CONTROL_TABLE: _control_rules(control, spec),
         PORTS_TABLE: _control_chains(control, spec)
@@ -91,7 +91,7 @@ def render(
 
 
 def _control_rules(control: ControlSection, spec: TunnelSpec) -> str:
-    """Return the chains that see each packet from a control tunnel first.
+    """Return the nftables ingress chains that filter each packet from a control tunnel.
 
     Fragments are neither stored nor relayed: long messages travel in ``wgmap.protocol.parts``.
     A host reaches the server only from its control address, to which all its limits apply. It
@@ -124,7 +124,7 @@ def _control_rules(control: ControlSection, spec: TunnelSpec) -> str:
 
 
 def _throttle_chain() -> str:
-    """Return the chain for the packets of the tenants that ``throttle`` has put into its map."""
+    """Return the nftables chain that rate-limits the flooding tenants set by ``throttle``."""
     meters = Meters(MAX_SENDERS)
 
     def drop_excess(name: str, key: str, per_s: int) -> str:
@@ -151,7 +151,7 @@ def _throttle_chain() -> str:
 
 
 def _relay_chains(control: ControlSection, spec: TunnelSpec) -> str:
-    """Return the chain ``relay``, and those that limit and count its bytes."""
+    """Return the nftables chain ``relay``, and those that rate-limit and count relayed bytes."""
     main = relay_prefix(spec.key.public)  # of the default tenant
     tenant = f"ip6 saddr & {main.netmask}"
     ports = ", ".join(map(str, control.relay_ports))
@@ -187,14 +187,14 @@ def _relay_chains(control: ControlSection, spec: TunnelSpec) -> str:
 
 
 def _control_chains(control: ControlSection, spec: TunnelSpec) -> str:
-    """Return the chains that guard the control interface. Relayed packets do not pass them."""
+    """Return the nftables chains that filter the control interface. Relayed packets bypass them."""
     networks = control.prefix, relay_range(spec.key.public)
     interface = InnerInterface("control", spec.interface, [spec.address], networks)
     return interface.chains([_MAP_SERVICE])
 
 
 def _mesh_chains(spec: TunnelSpec | None, raft_port: int) -> str:
-    """Return the chains that guard the mesh, if there is one."""
+    """Return the nftables chains that filter the mesh interface, if there is one."""
     if spec is None:
         return ""
     network = host_prefix(spec.address).supernet(new_prefix=MESH_BITS[len(spec.address.packed)])
@@ -204,11 +204,11 @@ def _mesh_chains(spec: TunnelSpec | None, raft_port: int) -> str:
 
 
 def _untracking_chains(control: ControlSection, spec: TunnelSpec) -> str:
-    """Return the chains that keep hosts from filling the kernel's table of connections.
+    """Return the nftables chains that keep hosts from filling the conntrack table.
 
-    A full table evicts only unanswered flows, so one direction of each flow is hidden from it.
-    These are the answers, since the machine's firewall may admit only tracked packets. But the
-    redirection from a second port needs the answers. ``notrack`` does not switch tracking on.
+    A full table evicts only unreplied flows, so one direction of each flow is left untracked. These
+    are the replies, since the machine's firewall may admit only tracked packets. But the
+    redirection from a second port needs the replies. ``notrack`` does not switch tracking on.
     """
     inner = f'oifname "{spec.interface}" meta l4proto udp notrack'
     chains = base_chain(
@@ -239,10 +239,10 @@ def _untracking_chains(control: ControlSection, spec: TunnelSpec) -> str:
 
 
 def _tls_chains(control: ControlSection) -> str:
-    """Return the chains that keep TLS links out of the kernel's table of connections.
+    """Return the nftables chains that exempt TLS links from conntrack.
 
-    A share for each source would let a neighbour behind the same NAT shut a host out. Half of a
-    TCP connection would count as invalid, and so would ICMP's reports of the path's MTU.
+    A quota for each source would let a neighbour behind the same NAT lock a host out. A TCP
+    connection tracked in one direction would count as invalid, and so would ICMP's path MTU errors.
     """
     port = control.tls_port
     if port != _HTTPS_PORT:  # Another port may get its connections by NAT, which needs tracking.
@@ -271,7 +271,7 @@ def _tls_chains(control: ControlSection) -> str:
 
 
 def _second_port_chains(control: ControlSection) -> str:
-    """Return the chains that lead a second port to the control interface, if there is one."""
+    """Return the nftables chains that redirect ``also_port``, if set, to the control port."""
     if not control.also_port:
         return ""
     meters = Meters()
@@ -298,10 +298,10 @@ def _second_port_chains(control: ControlSection) -> str:
 
 
 def _total_flows_chain(control: ControlSection) -> str:
-    """Return the chain that drops new flows to the second port while a set of all is full.
+    """Return the nftables chain that limits the total number of flows to ``control.also_port``.
 
-    An element lasts a little longer than the kernel keeps its flow by default. ``ct count`` would
-    visit all flows for each new one.
+    Each flow has an element in a set of fixed size, which lasts a little longer than conntrack
+    keeps the flow by default. ``ct count`` is not used: it would visit all flows for each new one.
     """
     options = f"typeof ct id; flags dynamic, timeout; size {ALL_SECOND_PORT_FLOWS}"
     redirected = f"udp dport {control.port} ct status dnat"
@@ -317,7 +317,10 @@ def _total_flows_chain(control: ControlSection) -> str:
 
 
 def _raw_chain(control: ControlSection) -> str:
-    """Return the chain that limits each source before the raw sockets, whose buffers all share."""
+    """Return the nftables chain that rate-limits NAT probes and searches for servers, per source.
+
+    Otherwise one source could fill the buffers of the raw sockets that receive these messages.
+    """
     is_raw = f"udp dport {control.port} @th,64,8 {{ {nat_probe.PROBE}, {search.QUERY} }}"
     meters = Meters()
     limits = meters.limit("raw_sources", addresses(CUSTOMER_PREFIX), each=Rate(*RAW_SOURCE_RATE))
@@ -336,7 +339,7 @@ async def throttle(
     gateways: Container[bytes],
     invited: Container[bytes] = (),
 ) -> None:
-    """Limit the packets of these tenants and no others, for THROTTLE_S. Raises FirewallError.
+    """Rate-limit these tenants, and no others, in nftables for THROTTLE_S. Raises FirewallError.
 
     ``tenants`` has the control addresses of each tenant, and ``gateways`` those of them that
     serve devices. ``invited`` has those of invitations. Relayed packets are not affected.
@@ -353,12 +356,12 @@ async def throttle(
 
 
 class Firewall:
-    """Installs the rules, and restores them when another program changes or flushes them."""
+    """Installs the nftables rules, and restores them if another program changes or flushes them."""
 
     def __init__(
         self, control: ControlSection, spec: TunnelSpec, mesh: TunnelSpec | None, raft_port: int
     ) -> None:
-        """Open the sockets. No table is changed yet. Raises NetworkError."""
+        """Open the netlink sockets, without changing any table yet. Raises NetworkError."""
         self._interface = spec.interface
         self._rules = render(control, spec, mesh, raft_port)
         self._ports_table = WholeTable(PORTS_TABLE, _PORTS_MODULES)

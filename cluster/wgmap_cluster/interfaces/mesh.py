@@ -2,7 +2,7 @@
 
 Two handshake initiations that cross cancel each other and cost 5 s. So only the server with the
 lower public key initiates. The other one configures no endpoint at first, and its Raft packets are
-dropped without starting a handshake. It initiates too if it has heard nothing for a second, since
+dropped without starting a handshake. It initiates too if it receives nothing for a second, since
 the lower server may be restarting or may still use a session that this server has lost.
 
 To initiate, a server *resets* the peer: it removes the peer and adds it again. WireGuard then sends
@@ -10,9 +10,9 @@ at once instead of waiting up to 5 s. The lower server repeats this until a hand
 After 180 s of silence no session is left, and both servers reset. That lets in a server whose wall
 clock went back, which WireGuard would refuse because of its earlier handshakes' timestamps.
 
-While a peer is heard, WireGuard's roaming owns its endpoint. For a silent peer the *candidates*
-take turns: where it was last heard, the operator's endpoints, its observed address, and its entry
-in ``[mesh.peers]``. Its DNS names are resolved again at each turn.
+While a peer is active, WireGuard's roaming owns its endpoint. For a silent peer the *candidates*
+are tried in order: its last endpoint, the operator's endpoints, its observed address, and its entry
+in ``[mesh.peers]``. Its DNS names are resolved again for each attempt.
 """
 
 import asyncio
@@ -35,9 +35,9 @@ from wgmap.wg.interface import (
     WireGuardInterface,
 )
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster.endpoints import control_endpoints, given_endpoints
 from wgmap_cluster.interfaces.activity import SESSION_TIMEOUT_S, Activity
 from wgmap_cluster.interfaces.setup import TunnelSpec, configure_network, run_with_interface
+from wgmap_cluster.membership.endpoints import control_endpoints, given_endpoints
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Server
 from wgmap_cluster.stream.watch import follow
@@ -46,7 +46,7 @@ KEEPALIVE_S = 10
 HANDSHAKE_TIMEOUT_S = 1.0  # It doubles with each round through the candidates.
 MAX_HANDSHAKE_TIMEOUT_S = 30.0
 LOST_AFTER_S = 12.0  # of silence; members of the log send each other notes far more often
-TURN_S = 6.0  # for one candidate; WireGuard repeats an initiation after 5 s
+CANDIDATE_TIMEOUT_S = 6.0  # for one candidate; WireGuard repeats an initiation after 5 s
 RESOLVE_INTERVAL_S = 60.0  # for the names of servers that answer
 SYNC_INTERVAL_S = 0.5
 DEBOUNCE_S = 0.1  # The kernel reports one change of an address in several messages.
@@ -54,15 +54,15 @@ DEBOUNCE_S = 0.1  # The kernel reports one change of an address in several messa
 
 @dataclass(slots=True)
 class Sighting:
-    """Where and when a peer was last heard, and when its next candidate is due."""
+    """Where and when a mesh peer was last seen, and when to try its next candidate endpoint."""
 
-    next_turn_at: float
+    next_candidate_at: float
     endpoint: Endpoint | None = None
     heard_at: float = -math.inf
 
 
 class MeshPlan:
-    """Computes the changes that the mesh interface needs, without I/O.
+    """Computes the peer changes that the mesh interface needs, without I/O.
 
     Attributes:
         peers: The desired peers, each with the first of its endpoints that has an address.
@@ -70,7 +70,7 @@ class MeshPlan:
     """
 
     def __init__(self, own_key: PublicKey, hints: Mapping[str, HostPort] | None = None) -> None:
-        """``hints`` is ``[mesh.peers]``: a further candidate for some servers, by their names."""
+        """Start an empty plan. ``hints`` (``[mesh.peers]``) has an extra endpoint per server."""
         self._own_key = own_key
         self.peers: dict[PublicKey, PeerConfig] = {}
         self.state = InterfaceState("", None, 0, {})
@@ -114,10 +114,11 @@ class MeshPlan:
             self._update_peers()
 
     def observations(self, now: float) -> dict[str, bytes]:
-        """Return the right value of ``Server.observed`` for each server that is heard, by name.
+        """Return, by name, the address to which each active server has moved (``Server.observed``).
 
-        A private address in place of a public one, or the reverse, is a NAT or an internal network,
-        and is of no use to others.
+        It is b"" if the server is seen at a configured address. It is also b"" for a private
+        address in place of a public one, or the reverse: that is a NAT or an internal network, and
+        is of no use to others.
         """
         observations = {}
         for key, server in self._servers.items():
@@ -158,8 +159,8 @@ class MeshPlan:
         return list(dict.fromkeys(filter(None, candidates)))
 
     def _next_candidate(self, now: float, actual: PeerState) -> Endpoint | None:
-        """Begin the turn of the candidate after the current one, and return it."""
-        self._sightings[actual.key].next_turn_at = now + TURN_S
+        """Switch a silent peer to its next candidate endpoint, and return that."""
+        self._sightings[actual.key].next_candidate_at = now + CANDIDATE_TIMEOUT_S
         self._names_to_resolve.update(dns_names(self._hosts(actual.key)))
         candidates = self._candidates(actual.key)
         if actual.endpoint in candidates:
@@ -169,7 +170,7 @@ class MeshPlan:
     def step(
         self, now: float, state: InterfaceState, *, refresh_endpoints: bool = False
     ) -> list[PeerConfig]:
-        """Return the changes that an interface in ``state`` needs.
+        """Return the peer changes that the mesh interface in ``state`` needs.
 
         Set ``refresh_endpoints`` after a change of this host's addresses or routes. Each endpoint
         is then set again, unchanged. Otherwise WireGuard would keep sending from the old source
@@ -178,7 +179,8 @@ class MeshPlan:
         self.state = state
         self._activities = {key: self._activities.get(key) or Activity(now) for key in self.peers}
         self._sightings = {
-            key: self._sightings.get(key) or Sighting(now + TURN_S) for key in self.peers
+            key: self._sightings.get(key) or Sighting(now + CANDIDATE_TIMEOUT_S)
+            for key in self.peers
         }
         changes = [PeerConfig(key, remove=True) for key in state.peers if key not in self.peers]
         for key, desired in self.peers.items():
@@ -202,7 +204,7 @@ class MeshPlan:
         elif activity.reset_if_silent(now, self._silence_timeout_s(activity, actual)):
             if actual.endpoint is None:
                 # Only add the endpoint. A reset could destroy a handshake that is arriving now.
-                sighting.next_turn_at = now + TURN_S
+                sighting.next_candidate_at = now + CANDIDATE_TIMEOUT_S
                 return [desired]
             candidate = self._next_candidate(now, actual)
             endpoint = sighting.endpoint if actual.last_handshake else candidate
@@ -218,7 +220,7 @@ class MeshPlan:
             change = replace(change, keepalive_s=KEEPALIVE_S)
         endpoint = actual.endpoint
         # A peer without an endpoint gets none here, because the other server initiates.
-        if endpoint and now >= sighting.next_turn_at:
+        if endpoint and now >= sighting.next_candidate_at:
             endpoint = self._next_candidate(now, actual) or endpoint
         if endpoint != actual.endpoint or refresh_endpoint:
             change = replace(change, endpoint=endpoint)
@@ -231,7 +233,7 @@ class MeshPlan:
         activity.update(now, actual)
         if activity.counters != previous:
             sighting.endpoint = actual.endpoint
-            sighting.next_turn_at = now + LOST_AFTER_S
+            sighting.next_candidate_at = now + LOST_AFTER_S
             if any(previous):  # The first counters may be from long before this process started.
                 sighting.heard_at = now
 
@@ -243,7 +245,7 @@ class MeshPlan:
             rounds = activity.resets // max(1, len(self._candidates(actual.key)))
             backoff = 2.0 ** min(rounds, 10)
             return min(HANDSHAKE_TIMEOUT_S * backoff, MAX_HANDSHAKE_TIMEOUT_S)
-        # An endpoint means that the lower server has called, or that we have initiated once.
+        # An endpoint means that the lower server has initiated, or that we have initiated once.
         return SESSION_TIMEOUT_S if actual.endpoint else HANDSHAKE_TIMEOUT_S
 
 
@@ -258,7 +260,10 @@ class MeshPeers:
         machine: Machine,
         hints: Mapping[str, HostPort] | None = None,
     ) -> None:
-        """Subscribe to the kernel's network changes. ``hints`` is ``[mesh.peers]``."""
+        """Create an empty ``MeshPlan``, and subscribe to the kernel's network changes.
+
+        ``hints`` is ``[mesh.peers]``: an extra endpoint to try, by server name.
+        """
         self._spec = spec
         self._network = network
         self._open_wireguard = open_wireguard

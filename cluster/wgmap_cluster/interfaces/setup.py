@@ -19,13 +19,13 @@ from wgmap.net.routes import MIN_MTU, SCOPE_UNIVERSE, Route
 from wgmap.wg import probe
 from wgmap.wg.interface import Backend, InterfaceConfig, WireGuardInterface
 from wgmap.wg.keys import PrivateKey, PublicKey
-from wgmap_cluster import membership_file
 from wgmap_cluster.config import ServerConfig
-from wgmap_cluster.state_dir import CONTROL_KEY, MESH_KEY, load_key
+from wgmap_cluster.membership import membership_file
+from wgmap_cluster.runtime.state_dir import CONTROL_KEY, MESH_KEY, load_key
 
 CONTROL_MTU = 1420  # for relayed packets; the route to the agents has MIN_MTU
-# All answers and relayed packets wait for wireguard-go in one queue. Its usual 500 places are full
-# after a few large answers to one tenant. The kernel's WireGuard does not use this queue.
+# All answers and relayed packets wait for wireguard-go in one queue. Its usual 500 packets are
+# reached after a few large answers to one tenant. The kernel's WireGuard does not use this queue.
 QUEUE_PACKETS = 8192
 RETRY_S = 1.0
 _LOG = Log("interfaces")

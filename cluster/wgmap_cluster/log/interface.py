@@ -3,8 +3,8 @@
 A server proposes opaque bytes, which Raft calls a *command* and wgmap fills with rows
 (``state.entries``). The log commits them, and every server applies them to its
 ``StateMachine`` in the same order. There are two engines, ``raft.log.RaftLog`` and
-``etcd.log.EtcdLog``, and docs/replication.md lists their guarantees. A *quorum* is a majority of
-the servers on the first, and of etcd's members on the second.
+``etcd.log.EtcdLog``, and docs/internals/replication.md lists their guarantees. A *quorum* is a
+majority of the servers on the first, and of etcd's members on the second.
 
 Every ``deadline_s`` is a timeout in seconds. Except in ``ask``, the log adds
 ``LogStatus.extension_s`` to it, which is 0 unless disks or paths are slow.
@@ -29,7 +29,7 @@ NOT_RUNNING = "the log does not run"
 
 
 class Outcome(Enum):
-    """The outcome of a proposal."""
+    """Whether a command proposed to the log was applied, was not applied, or may have been."""
 
     APPLIED = "applied"
     NOT_APPLIED = "not applied"  # The command will never be applied.
@@ -91,7 +91,10 @@ class MemberStatus:
 
 
 class Problem(NamedTuple):
-    """A problem. ``fix`` identifies it over time, because the figures in ``what`` change."""
+    """A health problem (``what``) and its remedy (``fix``).
+
+    Problems are told apart by ``fix``, because ``what`` may contain changing numbers.
+    """
 
     what: str
     fix: str
@@ -123,15 +126,15 @@ class StateMachine(Protocol):
         ...
 
     def snapshot(self) -> Iterable[bytes]:
-        """Return the state, serialized in pieces of at most 64 KiB.
+        """Return the state, serialized in chunks of at most 64 KiB.
 
         The call runs on the event loop and makes a shallow copy, in O(n). A thread consumes the
-        pieces later, while further commands are applied.
+        chunks later, while further commands are applied.
         """
         ...
 
-    def load(self, pieces: Iterator[bytes]) -> Callable[[], None]:
-        """Read the pieces that ``snapshot`` produced, in any thread, without changing the state.
+    def load(self, chunks: Iterator[bytes]) -> Callable[[], None]:
+        """Read the chunks that ``snapshot`` produced, in any thread, without changing the state.
 
         Returns a function for the event loop, which replaces the whole state with them at once.
         Raises ValueError if this version cannot read them.
@@ -140,7 +143,7 @@ class StateMachine(Protocol):
 
 
 class LogReader(Protocol):
-    """The methods of the log that change nothing."""
+    """The read-only methods of the replicated log."""
 
     async def read_barrier(self, deadline_s: float = 1.0) -> int | None:
         """Wait until this server has applied every entry that was committed before the call.
@@ -165,7 +168,7 @@ class LogReader(Protocol):
 
 
 class OperatorsLog(LogReader, Protocol):
-    """The log as proposers of commands see it: ``replica.decider``, or the admin's proxy for it."""
+    """The log's interface for submitting commands: ``replica.decider``, or the admin's proxy."""
 
     async def submit(self, command: bytes, deadline_s: float = 1.5) -> Proposal:
         """Submit a command of ``state.commands``, and wait until this server has applied its rows.
@@ -177,7 +180,7 @@ class OperatorsLog(LogReader, Protocol):
 
 
 class ReplicatedLog(LogReader, Protocol):
-    """The whole interface, for the replica. Use it only on the event loop that started it."""
+    """The replicated log's full interface. Use it only on the event loop that started it."""
 
     async def start(self) -> None:
         """Begin to restore the state, and connect. Raises LogError."""
@@ -208,19 +211,19 @@ class ReplicatedLog(LogReader, Protocol):
         ...
 
     def publish(self, note: bytes) -> None:
-        """Set this server's note (at most 1 KiB), which the others see in their ``status()``.
+        """Set this server's status note (at most 1 KiB), which the others see in ``status()``.
 
         The note is not replicated. It is sent without acknowledgement, about twice a second.
         """
         ...
 
     def on_asked(self, answer: Callable[[bytes], Awaitable[bytes]]) -> None:
-        """Set the handler for ``ask``. It must end by itself, within seconds."""
+        """Set the handler for other servers' requests (``ask``). It must return within seconds."""
         ...
 
 
 async def empty_reply(_request: bytes) -> bytes:
-    """Answer ``ask`` with no data, until ``on_asked`` sets a handler."""
+    """Return an empty reply to another server's request: the default handler for ``ask``."""
     return b""
 
 
@@ -231,6 +234,6 @@ def check_command(command: bytes) -> None:
 
 
 def check_note(note: bytes) -> None:
-    """Raise ValueError if a note is too large."""
+    """Raise ValueError if a server's status note exceeds MAX_NOTE_BYTES."""
     if len(note) > MAX_NOTE_BYTES:
         raise ValueError(f"a note of {len(note)} bytes; at most {MAX_NOTE_BYTES}")

@@ -28,7 +28,7 @@ class Member:
 
 
 class OperatorsVoters(Protocol):
-    """The part that operators' requests need. The admin process has a proxy for it."""
+    """The Raft membership methods that operators' requests need. The admin process proxies them."""
 
     def members(self) -> tuple[Member, ...]:
         """Return the members according to this server's log. Raises LogError if it is stopped."""
@@ -44,7 +44,7 @@ class OperatorsVoters(Protocol):
 
 
 class Voters(OperatorsVoters, Protocol):
-    """The whole interface, for the replica."""
+    """The full interface for Raft membership and leadership, which the replica uses."""
 
     def is_candidate(self) -> bool:
         """Return whether this server is trying to become the leader."""
@@ -60,5 +60,5 @@ class Voters(OperatorsVoters, Protocol):
 
 
 def voter_names(voters: OperatorsVoters | None, servers: Iterable[str]) -> set[str]:
-    """Return the names of the full members. Without votes, these are all ``servers``."""
+    """Return the names of the voting Raft servers; on etcd, which has no votes, all ``servers``."""
     return set(servers) if voters is None else {member.name for member in voters.members()}

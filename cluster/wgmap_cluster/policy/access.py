@@ -1,4 +1,4 @@
-"""The meaning of a policy: the connections that one peer may open at another.
+"""Evaluates a policy (ACL): which connections one peer may open to another.
 
 A peer's *own addresses* are its enrolled prefixes of one address; the others are its *networks*.
 An exit also has the Internet as a network, but only as a destination.
@@ -28,7 +28,10 @@ _NON_PUBLIC = tuple(map(prefix_to_bytes, NON_PUBLIC))
 
 
 class Flow(NamedTuple):
-    """Connections that are allowed. Each end is OWN, or a prefix that limits a peer's networks."""
+    """Traffic that a policy allows: a service (protocol and ports), a source and a destination.
+
+    Each of the last two is OWN, for the peer's own addresses, or a network behind the peer.
+    """
 
     service: Service
     source: bytes = OWN
@@ -59,14 +62,14 @@ def _span(prefix: bytes) -> tuple[int, int]:
 
 
 class Profile(Struct, frozen=True, weakref=True, dict=True, cache_hash=True):
-    """The properties of a peer that selectors test. Most peers share theirs with many others."""
+    """The attributes of a peer that rule selectors match. Many peers share one profile."""
 
     tags: frozenset[str]  # only those that a selector names
     networks: tuple[bytes, ...]
     is_exit: bool = False
 
     def parts(self, selectors: Iterable[Selector], *, is_destination: bool = False) -> list[bytes]:
-        """Return the ends of flows that these selectors choose at such a peer."""
+        """Return what ACL selectors match at this peer: its own addresses (OWN), or networks."""
         matching = (
             selector.network for selector in selectors if self.tags.issuperset(selector.tags)
         )
@@ -78,7 +81,7 @@ class Profile(Struct, frozen=True, weakref=True, dict=True, cache_hash=True):
         ]
 
     def has_part(self, part: bytes) -> bool:
-        """Return whether the end of a flow has any address at such a peer."""
+        """Return whether a prefix overlaps a network behind this peer; always true for OWN."""
         if part == OWN:
             return True
         first, last = _span(part)
@@ -88,24 +91,24 @@ class Profile(Struct, frozen=True, weakref=True, dict=True, cache_hash=True):
 
     @cached_property
     def _spans(self) -> tuple[list[int], list[int]]:
-        """The networks' first addresses in order, and the highest address up to each network."""
+        """The sorted start addresses of the peer's networks, and the running maximum of ends."""
         spans = sorted(map(_span, self.networks))
         return [first for first, _ in spans], list(accumulate((last for _, last in spans), max))
 
 
 class Party(NamedTuple):
-    """A peer as a policy sees it."""
+    """A peer's attributes for policy evaluation: its profile, and the values of its tags."""
 
     profile: Profile
     values: dict[str, str]  # of its tags, for the keys that rules compare
 
     def equal_keys(self, other: "Party") -> tuple[str, ...]:
-        """Return the keys for which both peers have the same value."""
+        """Return the tag keys for which both peers have the same value."""
         return tuple([key for key, value in self.values.items() if other.values.get(key) == value])
 
 
 class _NetworkGrants(NamedTuple):
-    """The grants of the flows that have the same network as their end at the peer."""
+    """The precomputed grants for the traffic from or to one network behind a peer."""
 
     span: tuple[int, int]
     inside: list[str]  # for a prefix inside it: the source is left out, so more texts are equal
@@ -124,11 +127,11 @@ class Verdict(Struct, frozen=True, dict=True, cache_hash=True):
 
     @property
     def fingerprint(self) -> int:
-        """A hash, valid in this process. Tables keep only this, as a verdict may have 40 KB."""
+        """A hash of the verdict, valid in this process. Tables store it instead of up to 40 KB."""
         return hash(self)
 
     def grants(self, prefix: bytes, spec: PeerSpec) -> str | None:
-        """Return the grants of the peer's record for a prefix, or None if that stays hidden.
+        """Return the grants for one of the peer's prefixes, or None if the policy hides it.
 
         The peer's own addresses are never hidden, because its ICMP errors come from them.
         """
@@ -170,7 +173,7 @@ UNRESTRICTED = Verdict(is_unrestricted=True)
 
 @lru_cache(maxsize=NETWORK_GRANTS_CACHE_SIZE)
 def _network_grants(verdict: Verdict) -> list[_NetworkGrants]:
-    """Return the grants for the peer's networks. To format them for each record takes too long."""
+    """Precompute the grants for the peer's networks; formatting them per record is too slow."""
     ends = {flow.source for flow in verdict.inbound}
     ends |= {flow.destination for flow in verdict.outbound}
     by_end = {end: _NetworkGrants(_span(end), [], []) for end in ends - {OWN}}
@@ -231,7 +234,7 @@ class Access:
         self.verdict_of = lru_cache(cache_size)(_Matcher(rule_set, cache_size).verdict)
 
     def party(self, spec: PeerSpec) -> Party:
-        """Return the properties of a peer that these rules depend on."""
+        """Return a peer's attributes, such as its tags, on which this policy's rules depend."""
         pairs = (tag.split("=") for tag in spec.tags if "=" in tag)
         values = {key: value for key, value in sorted(pairs) if key in self.rule_set.same_keys}
         tags = self.rule_set.tags.intersection(spec.tags)
@@ -239,9 +242,10 @@ class Access:
         return Party(profile, values)
 
     def pool_profile(self, tags: frozenset[str], pools: tuple[bytes, ...]) -> Profile:
-        """Return the profile of all devices of a group, which can have thousands of tags.
+        """Return the cached ACL attributes (tags and address pools) of a group's devices together.
 
-        Cached verdicts keep outdated profiles alive, so the cache is limited by their tags too.
+        They can have thousands of tags, and cached verdicts keep outdated profiles in memory. So
+        the verdict cache is cleared whenever too many tags have accumulated.
         """
         profile = self._pool_profiles.get((tags, pools))
         if profile is None:
@@ -259,9 +263,10 @@ class Access:
         return verdict.inbound if verdict else ()
 
     def verdict(self, subject: Party, agent: Party) -> Verdict | None:
-        """Return the verdict about a peer for an agent, or None if the two may not meet.
+        """Return the verdict about a peer for an agent, or None if both directions are denied.
 
-        They may meet if either may connect to the other: a destination must find the source too.
+        One allowed direction is enough, because a destination must be able to look the source up
+        too.
         """
         equal_keys = subject.equal_keys(agent) if subject.values else ()
         return self.verdict_of(subject.profile, agent.profile, equal_keys)
@@ -300,7 +305,7 @@ class _Matcher:
         return tuple(sorted(islice(flows, MAX_GRANTS)))
 
     def _candidates(self, source: Profile, destination: Profile) -> Iterator[Rule]:
-        """Yield, in the file's order, the rules that are filed under a tag of each peer."""
+        """Yield, in the file's order, the rules that are indexed under a tag of each peer."""
         source_mask = self._source_mask(ANY_TAG)
         for tag in source.tags:
             source_mask |= self._source_mask(tag)
@@ -315,5 +320,5 @@ class _Matcher:
 
 
 def _mask(index: dict[str, tuple[int, ...]], tag: str) -> int:
-    """Return a number with one bit for each rule that is filed under a tag."""
+    """Return a bitmask of the ACL rules that are indexed under a tag."""
     return sum(1 << position for position in set(index.get(tag, ())))

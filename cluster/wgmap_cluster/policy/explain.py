@@ -1,4 +1,4 @@
-"""Answers "why": the rule that allows a connection, or the nearest rules and what they lack."""
+"""Explains a policy decision: the rule that allows a connection, or the closest mismatches."""
 
 import heapq
 from collections.abc import Iterator
@@ -16,7 +16,7 @@ MAX_RULES = 3  # in one explanation
 
 
 class NearRule(NamedTuple):
-    """A rule that does not allow a connection, and the reasons."""
+    """A rule that nearly matches a connection, and the reasons why it does not."""
 
     rule: str
     lacks: list[str]
@@ -33,7 +33,7 @@ class Explanation(NamedTuple):
 
 
 def explain(access: Access, source: End, destination: End, service: Service | None) -> Explanation:
-    """Explain a connection to a service, or to any service if that is None."""
+    """Explain why a connection to a service (any, if None) is allowed or denied."""
     parties = access.party(source.spec), access.party(destination.spec)
     ends = list(product(source.parts(), destination.parts()))
     enforced = access.flows(*parties)

@@ -1,4 +1,4 @@
-"""Reads a policy file (docs/access-rules.md), and runs the tests in it.
+"""Reads a policy file (docs/customers/access-rules.md), and runs the tests in it.
 
 Every error names the rule or the test, and its line. Tenants send these files, so the size of each
 part is limited before it is evaluated.
@@ -30,7 +30,7 @@ Item = TypeVar("Item")
 MAX_LINE = 2000  # characters; the TOML parser needs quadratic time for a long dotted key
 MAX_ITEMS = 128  # in one list
 MAX_SAME_KEYS = 8  # in the whole file
-# Blanks within a line. To cross lines, or to give blanks back, would take quadratic time.
+# Whitespace within a line. Crossing lines, or backtracking, would take quadratic time.
 _GAP = r"[ \t]*+"
 _NAME = re.compile(NAME_PATTERN)
 _TAG = re.compile(TAG_PATTERN)
@@ -39,7 +39,7 @@ _ADDRESS = re.compile(r"[0-9]+(\.[0-9]+){3}|[0-9A-Fa-f.]*:[0-9A-Fa-f.:]*")
 
 
 class Limits(NamedTuple):
-    """The size of a policy. An entry is one item of any list in a rule or a test."""
+    """The size limits of a policy. An entry is one item of any list in a rule or a test."""
 
     text_bytes: int
     entries: int
@@ -51,7 +51,7 @@ TENANT_LIMITS = Limits(128 << 10, 2000)
 
 
 class Checked(NamedTuple):
-    """A valid policy, and the number of connections that its tests have checked."""
+    """A valid policy, and the number of connections that the tests in its file have checked."""
 
     document: Document
     checks: int
@@ -114,7 +114,7 @@ class _Parser:
 
     @contextmanager
     def _located(self, subject: str, header: str, position: int = 0) -> Iterator[None]:
-        """Turn a ValueError into a ConfigError with the subject and the line.
+        """Turn a ValueError into a ConfigError that names the place and line in the policy file.
 
         The TOML parser keeps no positions, so the line is found by the pattern ``header``.
         """
@@ -130,7 +130,7 @@ class _Parser:
             raise ConfigError(reason) from error
 
     def _line_of_key(self, header: re.Match[str]) -> int:
-        """Return the line of the current key in the table of a header, or else the header's."""
+        """Return the line number of the current key in a TOML table, or else of its header."""
         pattern = re.compile(rf"^{_GAP}(\[|{re.escape(self._key)}{_GAP}=)", re.MULTILINE)
         match = pattern.search(self._text, header.end()) if self._key else None
         offset = match.start() if match and match[1] != "[" else header.start()
@@ -149,10 +149,10 @@ class _Parser:
         )
 
     def _run_test(self, access: Access, table: object) -> int:
-        """Run one test, and return the number of its checks."""
+        """Run one of the policy's ``[[tests]]``, and return the number of connections checked."""
         fields = self._fields(table, ("from", "to", "allow", "deny"))
-        source, start = self._imagined_peer(fields, "from")
-        destination, end = self._imagined_peer(fields, "to")
+        source, start = self._synthetic_peer(fields, "from")
+        destination, end = self._synthetic_peer(fields, "to")
         flows = access.flows(access.party(source), access.party(destination))
         checks = 0
         for key in ("allow", "deny"):
@@ -169,8 +169,8 @@ class _Parser:
             raise ValueError("it checks nothing; give allow or deny")
         return checks
 
-    def _imagined_peer(self, fields: dict[str, object], key: str) -> tuple[PeerSpec, bytes]:
-        """Return a peer with the tags and the network of a selector, and that end of a flow."""
+    def _synthetic_peer(self, fields: dict[str, object], key: str) -> tuple[PeerSpec, bytes]:
+        """Return a made-up peer for a policy test's source or destination, and its prefix."""
         self._key = key
         text = fields.get(key)
         if not isinstance(text, str):

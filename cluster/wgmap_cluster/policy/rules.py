@@ -21,7 +21,7 @@ MAX_DECODED_BYTES = 32 << 20
 
 
 class Selector(Struct, frozen=True, gc=False, array_like=True):
-    """The peers that have all ``tags``, and their own addresses or a part of their networks."""
+    """A rule's source or destination: the peers with all ``tags``, or a network behind them."""
 
     tags: tuple[str, ...]
     network: bytes = OWN
@@ -45,7 +45,7 @@ class RuleSet(Struct, frozen=True, array_like=True):
     """The rules of a policy, with their indexes. Without any rule it denies everything."""
 
     rules: tuple[Rule, ...] = ()
-    # Positions in ``rules``. Each selector is filed under its rarest tag.
+    # Positions in ``rules``. Each selector is indexed under its rarest tag.
     by_source_tag: dict[str, tuple[int, ...]] = {}
     by_destination_tag: dict[str, tuple[int, ...]] = {}
     tags: frozenset[str] = frozenset()  # that any selector names
@@ -53,7 +53,7 @@ class RuleSet(Struct, frozen=True, array_like=True):
 
     @classmethod
     def of(cls, rules: Sequence[Rule]) -> Self:
-        """Index some rules."""
+        """Build a rule set, with its indexes by tag."""
         selectors = (selector for rule in rules for selector in (*rule.sources, *rule.destinations))
         uses = Counter(tag for selector in selectors for tag in selector.tags)
         return cls(
@@ -85,7 +85,7 @@ class Document(Struct, frozen=True, array_like=True):
 
     @classmethod
     def decode(cls, data: bytes) -> Self:
-        """Read the bytes of ``encode``. Any others give a policy that denies everything."""
+        """Decode the result of ``encode``. Invalid bytes give a policy that denies everything."""
         try:
             plain = zlib.decompressobj().decompress(data, MAX_DECODED_BYTES)
             return msgspec.msgpack.decode(plain, type=cls)

@@ -1,1 +1,1 @@
-"""The replica process: it owns the log and the state, and streams changes to the others."""
+"""The replica process: it owns the log and the state, and streams rows to other processes."""

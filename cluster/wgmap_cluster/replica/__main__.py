@@ -19,7 +19,6 @@ from wgmap.errors import ConfigError, ExitCode, WgmapError, first_error
 from wgmap.net.iproute import Network
 from wgmap.wg import probe
 from wgmap.wg.interface import WireGuardInterface
-from wgmap_cluster import membership_file, watchdog
 from wgmap_cluster.config import EtcdSection, ServerConfig
 from wgmap_cluster.interfaces.control import ControlPeers
 from wgmap_cluster.interfaces.mesh import MeshPeers
@@ -35,10 +34,12 @@ from wgmap_cluster.log.interface import LogError, ReplicatedLog, TemporaryError
 from wgmap_cluster.log.raft import directory as log_directory
 from wgmap_cluster.log.raft.log import RaftLog
 from wgmap_cluster.log.raft.settings import Settings
-from wgmap_cluster.membership_file import SavedMembership
+from wgmap_cluster.membership import membership_file
+from wgmap_cluster.membership.membership_file import SavedMembership
 from wgmap_cluster.replica import newcomers, removal
 from wgmap_cluster.replica.members import Roster, keep_file, member_of
 from wgmap_cluster.replica.replica import Part, Replica
+from wgmap_cluster.runtime import watchdog
 from wgmap_cluster.state.machine import Machine, SnapshotError
 
 # This file in the state directory keeps the agents' last endpoints across a reboot.
@@ -68,7 +69,7 @@ def main() -> int:
 
 
 async def _run(config: ServerConfig, errors: list[Exception]) -> None:
-    """Run until cancelled. A fatal error of the log goes into ``errors``, ahead of its effects."""
+    """Run the replica until cancelled. A fatal log error is added to ``errors``, and stops it."""
     task = asyncio.current_task()
     assert task is not None, "runs in a task"
 

@@ -1,9 +1,13 @@
-"""Keeps the addresses in the table of servers current. Each of the two kinds has one writer."""
+"""Keeps each server's configured endpoints and observed address current in the server table.
+
+Each value has one writer: a server writes its own endpoints, and one other server the source
+address from which it sees that server's packets.
+"""
 
 from collections.abc import Iterator, Mapping
 
 from wgmap_cluster.config import ServerConfig
-from wgmap_cluster.endpoints import own_endpoints
+from wgmap_cluster.membership.endpoints import own_endpoints
 from wgmap_cluster.state.commands import Origin, SetEndpoints, SetObserved
 from wgmap_cluster.state.rows import Server
 
@@ -11,7 +15,7 @@ from wgmap_cluster.state.rows import Server
 def endpoints_change(
     config: ServerConfig, mesh_key: bytes, servers: Mapping[str, Server], origin: Origin
 ) -> SetEndpoints | None:
-    """Return the command that makes this server's row equal to its file, if they differ."""
+    """Return the command that copies this server's configured endpoints to its row, if needed."""
     row = servers.get(config.server.name)
     if row is None or row.mesh_key != mesh_key:
         return None
@@ -24,7 +28,7 @@ def endpoints_change(
 def observed_changes(
     own_name: str, leader: str, servers: Mapping[str, Server], observations: Mapping[str, bytes]
 ) -> Iterator[SetObserved]:
-    """Yield the commands that record ``MeshPlan.observations``, where this server is the witness.
+    """Yield the commands that record the source addresses from which other servers are seen.
 
     Two servers may see a third at different addresses, and must not overwrite each other forever.
     So the leader reports on its followers, and the live follower with the first name on the leader.

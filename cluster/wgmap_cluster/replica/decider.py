@@ -1,9 +1,10 @@
-"""Takes commands into the log: it decides them here, or forwards them to another server (ADR 36).
+"""Runs commands and appends their rows to the log, or forwards them to another server (ADR 36).
 
-A server has one entry in flight, and the commands that arrive meanwhile share the next. A result,
-also a refusal, counts only once the log has accepted that entry, which may have no rows.
+To *decide* a command is to run its rule against the state, which yields rows or a refusal. A server
+has one log entry in flight, and the commands that arrive meanwhile share the next. A result, also a
+refusal, is valid only once the log has accepted that entry, which may have no rows.
 
-A command is tried again only if it has certainly had no effect, so it takes effect at most once.
+A command is retried only if it has certainly had no effect, so it takes effect at most once.
 ``Decider._run`` is the place to start reading.
 """
 
@@ -24,16 +25,16 @@ from wgmap_cluster.stream.notes import outdated_servers
 
 MAX_QUEUED = 16_384  # Further commands are rejected at once.
 BATCH_COMMANDS = 256
-BATCH_S = 0.02  # of deciding, during which heartbeats wait
+BATCH_S = 0.02  # per batch; deciding blocks the event loop and delays heartbeats
 FORWARDED_BYTES = 24 * 1024  # One more command still fits MAX_ASK_BYTES.
 MAX_FORWARDED = 4  # batches that wait for the answer of one server
-REROUTE_S = 0.02  # between two looks for another decider, while that many wait
+REROUTE_S = 0.02  # between searches for another decider while at MAX_FORWARDED
 MIN_ATTEMPT_S = 1.0  # On a slow log, a shorter attempt would end as UNKNOWN.
 
 
 @dataclass(slots=True)
 class _Request:
-    """A command that has no outcome yet."""
+    """A queued command whose sender still waits for the outcome."""
 
     command: bytes
     deadline: float
@@ -46,7 +47,7 @@ class _Request:
 
 
 class Decider:
-    """Implements ``OperatorsLog`` on a server's own log, while ``running``."""
+    """Queues commands, and commits them to the log in batches. It implements ``OperatorsLog``."""
 
     def __init__(self, name: str, machine: Machine, log: ReplicatedLog, routing: Routing) -> None:
         self._name = name
@@ -62,25 +63,28 @@ class Decider:
         self._foreign_base = 0  # likewise, of any other server
 
     async def submit(self, command: bytes, deadline_s: float = 1.5) -> Proposal:
-        """See OperatorsLog."""
+        """Queue a command for the log, and wait for its outcome; see ``OperatorsLog.submit``."""
         proposal = await self._enqueue(command, deadline_s, None)
         assert proposal is not None, "only a forwarded command is returned"
         return proposal
 
     async def read_barrier(self, deadline_s: float = 1.0) -> int | None:
-        """See LogReader."""
+        """Wait until all committed changes are applied here; see ``LogReader.read_barrier``."""
         return await self._log.read_barrier(deadline_s)
 
     def status(self) -> LogStatus:
-        """See LogReader."""
+        """Return the status of the replicated log; see ``LogReader.status``."""
         return self._log.status()
 
     async def ask(self, name: str, request: bytes, deadline_s: float = 1.0) -> bytes | None:
-        """See LogReader."""
+        """Send a request to another server, and return its reply or None; see ``LogReader.ask``."""
         return await self._log.ask(name, request, deadline_s)
 
     async def answer(self, request: bytes) -> bytes:
-        """Decide another server's ``Batch`` and return the ``Reply``, or b"" if it is malformed."""
+        """Run and commit the commands that another server has forwarded in a ``Batch``.
+
+        Returns the encoded ``Reply``, or b"" if the request is invalid.
+        """
         try:
             batch = Batch.decode(request)
         except ValueError:
@@ -102,7 +106,7 @@ class Decider:
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """Work on the queue during the block. Raises a group with LogError if the log fails."""
+        """Process queued commands during the block. Raises an ExceptionGroup with any LogError."""
         async with asyncio.TaskGroup() as tasks:
             task = tasks.create_task(self._run())
             yield
@@ -119,7 +123,7 @@ class Decider:
                     await asyncio.sleep(0)  # A log may answer without a turn of the event loop.
 
     async def _take_step(self, tasks: asyncio.TaskGroup) -> None:
-        """Decide the next batch, or begin to forward it."""
+        """Run and commit the next batch of commands here, or start to forward it to a server."""
         status = self._log.status()
         target = None if self._needs_fence else self._route(status)
         if target is None:
@@ -134,7 +138,7 @@ class Decider:
             tasks.create_task(self._forward(target, batch, sent_at, status.extension_s))
 
     def _route(self, status: LogStatus) -> str | None:
-        """Return the server that gets the next batch, or None to decide it here."""
+        """Return the server to forward the next batch of commands to, or None to run it here."""
         time = now()
         winner = self._machine.winner
         silent_s = time - min(self._unanswered[winner], default=time)
@@ -143,7 +147,7 @@ class Decider:
         return name if target is not None and target.connected else None
 
     def _take(self, extension_s: float) -> Iterator[_Request]:
-        """Yield up to a batch of the queued requests that are still wanted, and end the others."""
+        """Dequeue up to one batch of requests, and drop those that are cancelled or overdue."""
         for _ in range(min(len(self._queue), BATCH_COMMANDS)):
             request = self._queue.popleft()
             if request.deadline + extension_s < now():
@@ -158,7 +162,7 @@ class Decider:
     # Deciding here.
 
     async def _decide(self, extension_s: float) -> None:
-        """Decide a batch, and wait until the log has accepted or skipped its entry."""
+        """Run a batch of commands, and wait until the log has accepted or skipped their entry."""
         if self._machine.base != self._own_base:
             self._foreign_base = self._machine.base
         batch: list[_Request] = []
@@ -183,7 +187,7 @@ class Decider:
             request.resolve(Proposal(Outcome.APPLIED, proposal.index, result))
 
     def _take_for_entry(self, batch: list[_Request], extension_s: float) -> Iterator[bytes]:
-        """Yield commands for up to BATCH_S, and add their requests to ``batch``."""
+        """Dequeue commands for one log entry for up to BATCH_S, and note them in ``batch``."""
         ends_at = now() + BATCH_S
         for request in self._take(extension_s):
             if request.forwarded is not None and self._is_void(request.forwarded):
@@ -195,10 +199,10 @@ class Decider:
                 return
 
     def _is_void(self, batch: Batch) -> bool:
-        """Return whether a batch may be so late that it would undo later commands.
+        """Return whether a forwarded batch of commands is so stale that it might undo later ones.
 
-        A sender that gives a batch up writes an entry of its own as a *fence*. If the sender has
-        died, a third server's decision shows that this server may have been frozen meanwhile.
+        It is if its sender has written a log entry since, as it does when it gives a batch up. An
+        entry by a third server counts too: the sender may have died while this server was frozen.
         """
         fence = self._machine.last_entries.get(batch.sender, 0)
         return batch.index < max(fence, self._foreign_base)
@@ -210,7 +214,10 @@ class Decider:
     # Forwarding.
 
     def _take_for_forwarding(self, extension_s: float) -> list[_Request]:
-        """Return a batch of this server's commands. Those of others go back, and never circle."""
+        """Dequeue this server's own commands, to forward them to another server.
+
+        Commands that were forwarded to this server go back to their sender, which prevents loops.
+        """
         batch: list[_Request] = []
         size = 0
         for request in self._take(extension_s):
@@ -245,7 +252,7 @@ class Decider:
     async def _send(
         self, target: str, batch: list[_Request], sent_at: float, timeout_s: float
     ) -> Reply:
-        """Send a batch. Raises ValueError if the reply is missing or malformed."""
+        """Send a batch of commands to another server. Raises ValueError without a valid reply."""
         commands = [(request.command, request.deadline - sent_at) for request in batch]
         message = Batch(self._name, self._machine.index, commands)
         try:
@@ -263,7 +270,7 @@ class Decider:
 
 
 def _attempt_s(batch: Sequence[_Request]) -> float:
-    """Return the time for one attempt at a batch: until the last of its deadlines."""
+    """Return the timeout of one attempt at a batch: the seconds until its latest deadline."""
     return max(MIN_ATTEMPT_S, max((request.deadline for request in batch), default=0.0) - now())
 
 

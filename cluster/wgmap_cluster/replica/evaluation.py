@@ -1,7 +1,7 @@
-"""Turns commands into an entry of the log, and leaves the state as it was (ADR 36).
+"""Runs the handlers of commands to build a log entry, and leaves the state unchanged (ADR 36).
 
-Each command is decided on top of the rows of those before it. A command that is refused, or that
-meets a bug, adds no row and affects no other.
+Each command sees the rows of the commands before it. A command that is refused, or that meets a
+bug, adds no row and affects no other.
 """
 
 import traceback
@@ -26,7 +26,7 @@ _LOG = Log("replica")
 
 
 class Evaluation(NamedTuple):
-    """An entry to propose, and the results that hold if the log accepts it."""
+    """A log entry to propose, and the results of its commands if the log accepts it."""
 
     entry: bytes
     results: list[Done | Refused]  # one for each command that was taken
@@ -44,7 +44,7 @@ def evaluate(
     encoded: Iterable[bytes],
     outdated: OutdatedServers = lambda _: (),
 ) -> Evaluation:
-    """Decide encoded commands in order, and take no more of them once the entry is full.
+    """Run encoded commands in order to build one log entry, and stop once the entry is full.
 
     ``decider`` is the name of this server. Raises DamagedStateError.
     """
@@ -89,7 +89,7 @@ def _decide_or_refuse(
 
 
 def _decide(transaction: Transaction, data: bytes, outdated: OutdatedServers) -> _Decision:
-    """Write the rows and the events of one command, and check that every server can read them."""
+    """Run one command in a transaction, and check that every server can read its rows."""
     command = commands.decode(data)
     applied = decide(transaction.state, command)
     if not applied.rows:

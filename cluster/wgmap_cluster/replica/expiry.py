@@ -19,7 +19,7 @@ from operator import attrgetter
 
 from msgspec.structs import replace
 
-from wgmap_cluster.rate_limit import in_turns
+from wgmap_cluster.runtime.rate_limit import round_robin
 from wgmap_cluster.state.commands import Expire
 from wgmap_cluster.state.life_cycle import is_abandoned
 from wgmap_cluster.state.registration import expires_at
@@ -35,13 +35,13 @@ MAX_EXPIRED_MAPPINGS = 512  # of those peers together
 
 
 class PeerScan:
-    """Passes over all peers again and again, in steps of MAX_CHECKED."""
+    """A cyclic scan of all peers, in steps of at most MAX_CHECKED peers."""
 
     def __init__(self) -> None:
         self._unchecked: Iterator[int] = iter(())  # the remaining peers of the current pass
 
     def step(self, state: State) -> list[int]:
-        """Return the numbers of the peers to check in this tick."""
+        """Advance the cyclic scan of all peers, and return the next peer numbers to check."""
         numbers = list(islice(self._unchecked, MAX_CHECKED))
         if not numbers:
             self._unchecked = state.peer_numbers()
@@ -50,10 +50,12 @@ class PeerScan:
 
 
 class LeaderClock:
-    """Computes the ``Expire`` command that the leader proposes every TICK_S.
+    """Advances the replicated clock on the leader, and finds the registrations that have expired.
+
+    The leader proposes the resulting ``Expire`` command every TICK_S.
 
     Attributes:
-        abandoned: The ephemeral peers that the last tick found to be gone, to be deleted.
+        abandoned: The ephemeral peers that the last ``tick`` found to be gone, to be deleted.
     """
 
     def __init__(self) -> None:
@@ -68,9 +70,10 @@ class LeaderClock:
     def tick(
         self, now: float, term: int | None, state: State, *, is_deaf: bool = False
     ) -> Expire | None:
-        """Return the command to propose now. ``term`` is None while this is not the leader.
+        """Return the command that advances the replicated clock and expires registrations.
 
-        ``is_deaf`` says that no server hears any host.
+        On a non-leader ``term`` is None, and so is the result. ``is_deaf`` says that no server
+        receives packets from any host, which postpones all expiry.
         """
         self.abandoned = []
         if term is None or not state.cluster.id:
@@ -94,7 +97,7 @@ class LeaderClock:
         return Expire(clock, tuple(peer.number for peer in _next_batch(state, expired)))
 
     def _expired_peers(self, state: State, peers: list[int], clock: float) -> Iterator[int]:
-        """Yield the peers whose grace period is over. A peer recurs until its expiry is applied."""
+        """Yield the peers whose registration has expired, even allowing for a leader's outage."""
         for peer in peers:
             last = state.registrations.get(peer)
             if last is None or not last.ttl_minutes or expires_at(last) > clock:
@@ -104,9 +107,9 @@ class LeaderClock:
 
 
 def _next_batch(state: State, due: Iterable[Peer]) -> Iterator[Peer]:
-    """Yield as many peers as one tick may end. No tenant's peers keep another's waiting."""
+    """Yield the next limited batch of peers to expire, fairly shared between their tenants."""
     mappings = 0
-    for peer in in_turns(due, attrgetter("tenant"))[:MAX_EXPIRED]:
+    for peer in round_robin(due, attrgetter("tenant"))[:MAX_EXPIRED]:
         mappings += len(state.peer_mappings.get(peer.number, ()))
         if mappings > MAX_EXPIRED_MAPPINGS:
             return

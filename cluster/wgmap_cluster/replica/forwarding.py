@@ -1,7 +1,7 @@
-"""The choice of the server that decides a command, and the messages that take it there.
+"""Chooses the server that runs a command, and defines the messages that forward it there.
 
-Any server may decide, but of two that do so at once, one loses the race and has to start again.
-The messages travel by ``ask``, between different releases too.
+Any server may run and commit commands, but of two that do so at once, one loses the race and has to
+start again. The messages travel by ``LogReader.ask``, between different releases too.
 """
 
 from collections.abc import Callable, Sequence
@@ -15,12 +15,12 @@ from wgmap_cluster.state.commands import Done, Reason, Refused
 
 BATCH_REQUEST = b"decide"  # followed by a ``Batch``
 CONTENTION_S = 2.0  # For this long, the loser of a race leaves decisions to the winner.
-PATIENCE_S = 0.5  # A winner that owes an answer for longer gets no further batch.
+PATIENCE_S = 0.5  # A winner that has not replied for longer gets no further batch.
 _TEXT_BYTES = 48 * 1024  # of all verdicts in a reply, which must fit MAX_ASK_BYTES
 
 
 class Situation(NamedTuple):
-    """The facts from which a server chooses the decider of its next batch."""
+    """The inputs from which a server chooses where its next batch of commands is run."""
 
     leader: str | None  # ``LogStatus.leader``
     winner: str  # ``Machine.winner``
@@ -28,19 +28,20 @@ class Situation(NamedTuple):
     since_lost_race_s: float  # since the last entry of this server that was skipped
 
 
-# A strategy. If it names no other server that is connected, this one decides.
+# A routing strategy. If it names no other connected server, this server decides the commands.
 Routing: TypeAlias = Callable[[Situation], str | None]
 
 
 def to_leader(situation: Situation) -> str | None:
-    """Route on the embedded log, where every entry passes through the leader anyway."""
+    """Forward commands to the Raft leader, through which every log entry passes anyway."""
     return situation.leader
 
 
 def to_winner(situation: Situation) -> str | None:
-    """Route on etcd, where forwarding takes three writes instead of one.
+    """Forward commands to the server that has just won a write conflict in etcd, if any.
 
-    The leader has no shorter way to etcd than the others, and may be slow or dead for seconds. The
+    Otherwise this server decides, because forwarding takes three writes to etcd instead of one. The
+    leader has no shorter path to etcd than the others, and may be slow or dead for seconds. The
     winner of a race has just shown that it works.
     """
     is_contended = situation.since_lost_race_s < CONTENTION_S
@@ -48,24 +49,24 @@ def to_winner(situation: Situation) -> str | None:
 
 
 class Batch(Struct, frozen=True, array_like=True):
-    """Commands that a server asks another to decide."""
+    """A batch of commands that one server forwards to another, which decides and commits them."""
 
     sender: str
     index: int  # of the last entry that the sender had applied
     commands: list[tuple[bytes, float]]  # each with the seconds until its deadline
 
     def encode(self) -> bytes:
-        """Encode the request."""
+        """Encode the batch as a request to another server."""
         return BATCH_REQUEST + msgspec.msgpack.encode(self)
 
     @classmethod
     def decode(cls, request: bytes) -> "Batch":
-        """Decode a request. Raises ValueError."""
+        """Decode another server's request into a batch. Raises ValueError."""
         return msgspec.msgpack.decode(request.removeprefix(BATCH_REQUEST), type=cls)
 
 
 class Verdict(Struct, frozen=True, array_like=True):
-    """The ``Proposal`` of a forwarded command."""
+    """The outcome (``Proposal``) of one forwarded command, in the form that a reply carries."""
 
     outcome: Outcome
     count: int = 0  # ``Done.count``
@@ -75,7 +76,7 @@ class Verdict(Struct, frozen=True, array_like=True):
 
     @classmethod
     def of(cls, proposal: Proposal, max_text_bytes: int) -> "Verdict":
-        """Convert a proposal for the reply."""
+        """Convert a forwarded command's outcome to its form in the reply, with its text cut."""
         match proposal.result:
             case Done(count):
                 return cls(proposal.outcome, count)
@@ -86,7 +87,7 @@ class Verdict(Struct, frozen=True, array_like=True):
                 return cls(proposal.outcome, text=proposal.reason.encode()[:max_text_bytes])
 
     def proposal(self, index: int) -> Proposal:
-        """Convert the verdict back, given the reply's index."""
+        """Convert a forwarded command's outcome back to a ``Proposal`` at the reply's log index."""
         text = self.text.decode(errors="ignore")
         if self.outcome is not Outcome.APPLIED:
             return Proposal(self.outcome, reason=text)
@@ -99,7 +100,7 @@ class Verdict(Struct, frozen=True, array_like=True):
 
 
 class Reply(Struct, frozen=True, array_like=True):
-    """The answer to a ``Batch``. It holds at its sender once that has applied ``index``."""
+    """The outcomes of forwarded commands, valid once their sender has applied log ``index``."""
 
     index: int
     verdicts: list[Verdict | None]  # None: The command was not decided, and may be sent again.

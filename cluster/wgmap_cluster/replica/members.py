@@ -17,10 +17,10 @@ from ipaddress import ip_address
 from pathlib import Path
 
 from wgmap.addresses import Endpoint
-from wgmap_cluster import membership_file
 from wgmap_cluster.log.interface import Outcome, ReplicatedLog
 from wgmap_cluster.log.voters import Member, RefusedError, Voters, voter_names
-from wgmap_cluster.membership_file import SavedMembership
+from wgmap_cluster.membership import membership_file
+from wgmap_cluster.membership.membership_file import SavedMembership
 from wgmap_cluster.state.commands import Command, RemoveServer
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Server
@@ -32,12 +32,12 @@ ATTEMPT_TIMEOUT_S = 1.0
 
 
 def member_of(server: Server, raft_port: int) -> Member:
-    """Return a server as a member of the log."""
+    """Return the Raft member (name and mesh endpoint) for a server's row."""
     return Member(server.name, str(Endpoint(ip_address(server.mesh_address), raft_port)))
 
 
 class MemberKeeper:
-    """On the leader, gives new servers their vote and removes retiring ones."""
+    """On the leader, promotes new servers to Raft voters, and removes retiring servers."""
 
     def __init__(
         self,
@@ -57,7 +57,7 @@ class MemberKeeper:
         self._raft_port = raft_port
 
     async def run(self) -> None:
-        """Run rounds until cancelled."""
+        """Reconcile the Raft members with the table of servers, periodically until cancelled."""
         while True:
             await asyncio.sleep(ROUND_PAUSE_S)
             if self._log.status().leader != self._proposer.name or not self._pending():
@@ -90,7 +90,7 @@ class MemberKeeper:
 
 
 class Roster:
-    """Implements ``log.etcd.log.Roster`` by the table of servers, and by the file before that."""
+    """Tells the etcd log which map servers exist: by the state, or at first the membership file."""
 
     def __init__(self, machine: Machine, saved: SavedMembership, own: Server) -> None:
         self.name = own.name
@@ -112,7 +112,7 @@ class Roster:
 
 
 async def keep_file(machine: Machine, directory: Path, saved: SavedMembership, own: Server) -> None:
-    """Save the table of servers whenever it changes, until cancelled.
+    """Save the table of servers to the membership file at each change, until cancelled.
 
     An older table than the file's is not saved, because the log is only being replayed. Nor is a
     table without this server, which must still start after its removal, to say so.

@@ -14,12 +14,12 @@ GC_MAX_NEW_OBJECTS = 10_000  # Reading the interface makes several for each peer
 
 
 async def collect() -> NoReturn:
-    """Collect garbage in small amounts, until cancelled."""
+    """Run Python's garbage collector in small steps, until cancelled."""
     await collector.collect(full_every=FULL_GC_EVERY, max_new=GC_MAX_NEW_OBJECTS)
 
 
 async def free_replaced_states(machine: Machine) -> None:
-    """Hold on to the state until a snapshot has replaced it, and then free it in a thread."""
+    """Free each state that a snapshot replaces in a thread, so the event loop does not stall."""
     state = machine.state
     async for _ in follow(machine, Cluster):
         replaced = state

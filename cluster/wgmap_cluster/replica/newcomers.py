@@ -1,8 +1,8 @@
-"""Moves the leadership to a server that a joining server knows.
+"""Transfers the Raft leadership to a server that has a tunnel to a joining server.
 
-A joining server has tunnels only to the servers of the time when it joined, and learns of later
-ones from the leader. If the leader is one of those, it would wait for ever. The same holds if the
-path between the two is broken. For voters, the log has its own rule (``log.raft.transfer.Bridge``).
+A joining server has tunnels only to the servers that existed when it joined, and learns of later
+ones from the leader. If the leader is itself a later one, or the path to it is broken, the joining
+server would wait for ever. For voters, ``log.raft.transfer.Bridge`` does the same.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ _LOG = Log("replica")
 
 
 def newcomers(linked: set[str], voters: OperatorsVoters | None) -> tuple[str, ...]:
-    """Return ``ServerNote.newcomers``, given the servers to which this one has a tunnel."""
+    """Return the joining servers (non-voters) to which this server has a mesh tunnel."""
     return tuple(sorted(linked - voter_names(voters, linked))[:MAX_NAMES])
 
 

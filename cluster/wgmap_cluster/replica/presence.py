@@ -1,14 +1,15 @@
-"""Decides which hosts and devices are online. Every server listens, and the leader judges.
+"""Detects which hosts and devices are online. Every server reports, and the leader decides.
 
-At every tick the leader collects a ``Hearing`` from each server, and proposes at most one
-``SetPresence``. A peer is online as soon as any server hears it, and offline after
-``server.offline_after_s`` in which none has. So a peer that flaps changes at most twice in that
-time.
+At every tick the leader collects a ``Hearing``, the list of peers just seen, from each server. It
+proposes at most one ``SetPresence``. A peer is online as soon as any server receives a packet from
+it, and offline after ``server.offline_after_s`` in which none has. So a peer that flaps changes at
+most twice in that time.
 
-The servers are *deaf* while they hear no host, for then the fault is likely their own. Silence
-counts neither here nor in ``expiry`` meanwhile. The share of silent hosts would be a worse test: a
-large tenant could stop the events and the expiry of all others. One host in the servers' own LAN
-hides an outage of their uplink, so nothing that lasts may depend on this test alone.
+The servers are *deaf* while they receive packets from no host; the fault is then likely their own.
+Meanwhile silence counts neither here nor in ``expiry``. The fraction of silent hosts would be a
+worse test: a large tenant could stop the events and the expiry of all others. One host in the
+servers' own LAN hides an outage of their uplink, so nothing irreversible may depend on this test
+alone.
 """
 
 from collections import OrderedDict, deque
@@ -27,35 +28,36 @@ PRESENCE_TICK_S = 1.0
 HEARING_REQUEST = b"hearing"  # for ``ReplicatedLog.ask``
 MAX_HEARD = 6000  # peers in one Hearing, of up to 9 bytes each
 MAX_CHANGES = 1500  # in one SetPresence, of up to 17 bytes each
-# Parts of ``offline_after_s``. By default each is longer than the 25 s between two keepalives, plus
-# the 24 s between two readings of a large control interface.
-FRESH_PART = 1 / 2  # A server reports no older news.
+# Fractions of ``offline_after_s``. By default each is longer than the 25 s between two keepalives,
+# plus the 24 s between two polls of a large control interface.
+FRESH_PART = 1 / 2  # A server does not report peers that it last saw earlier.
 DEAF_PART = 1 / 2  # Without any host for this long, the servers are deaf.
-LISTENING_PART = 2 / 3  # A leader that is new, or was deaf, listens for this long before it judges.
+LISTENING_PART = 2 / 3  # A leader that is new, or was deaf, marks no peer offline for so long.
 
 
 class Hearing(Struct, frozen=True, array_like=True):
-    """A server's report of the peers that it has heard since its last report."""
+    """A server's report of the peers from which it has received packets since its last report."""
 
     gaps: tuple[int, ...]  # between their sorted numbers; most take one byte
     has_tunnels: bool  # Without tunnels there are no keepalives to miss.
 
 
 class HeardPeers:
-    """The peers that this server has heard, and has not reported yet."""
+    """The queue of peers that this server has seen, and has not yet reported to the leader."""
 
     def __init__(self) -> None:
         self._heard_after = OrderedDict[int, float]()  # by peer number
 
     def add(self, numbers: Iterable[int], after: float) -> None:
-        """Queue peers that were heard after a time. One that is queued already keeps its place."""
+        """Queue peers that were seen after a time. A peer that is queued keeps its position."""
         for number in numbers:
             self._heard_after[number] = max(after, self._heard_after.get(number, after))
 
     def report(self, since: float, *, has_tunnels: bool = True) -> Hearing:
-        """Remove and return the first peers. If the report is lost, they are soon heard again.
+        """Dequeue peers for one report to the leader. If it is lost, they are soon seen again.
 
-        News from before ``since`` is dropped, so that a server that was cut off revives nobody.
+        Peers last seen before ``since`` are dropped, so that a server that was partitioned marks no
+        offline peer as online.
         """
         count = min(len(self._heard_after), MAX_HEARD)
         taken = (self._heard_after.popitem(last=False) for _ in range(count))
@@ -65,32 +67,38 @@ class HeardPeers:
 
 
 class PresenceJudge:
-    """Computes the ``SetPresence`` commands of one leader, while it ticks without a gap."""
+    """Decides on the leader which peers go online or offline.
+
+    It must be replaced if ``tick`` was not called for a while, because peers went unheard then.
+    """
 
     def __init__(self, now: float, offline_after_s: float) -> None:
         self._offline_after_s = offline_after_s
         self._last_tick = now
-        # The former leader's times are lost. Its online peers count as heard shortly before now.
+        # The former leader's last-seen times are lost. Online peers count as seen just now.
         self._assumed_heard_at = now - (1 - LISTENING_PART) * offline_after_s
         self._heard_at: dict[int, float] = {}  # by peer number
         self._host_heard_at = -inf
         self._listening_since = now
         self._scan = PeerScan()
         self._due: dict[int, OrderedDict[int, None]] = {}  # by tenant: the peers that may change
-        self._turns = deque[int]()  # of the tenants in ``_due``
+        self._round_robin = deque[int]()  # of the tenants in ``_due``
 
     def is_current(self, now: float) -> bool:
-        """Return whether the judge has ticked lately. After a gap, silence proves nothing."""
+        """Return whether ``tick`` ran recently, so that a peer's silence means it is offline."""
         return now - self._last_tick <= MAX_TICK_GAP_S
 
     def is_deaf(self, now: float) -> bool:
-        """Return whether the servers hear no host."""
+        """Return whether no server has lately received a packet from any host."""
         return now - self._host_heard_at >= DEAF_PART * self._offline_after_s
 
     def tick(
         self, now: float, unix_time: float, state: State, hearings: Collection[Hearing]
     ) -> SetPresence | None:
-        """Return the command to propose now. If it is lost, a later pass finds its peers again."""
+        """Record which peers the servers have seen, and return any changes of online status.
+
+        The result is a ``SetPresence`` command, or None. If it is lost, a later call repeats it.
+        """
         self._last_tick = now
         if self.is_deaf(now):
             self._listening_since = now
@@ -128,16 +136,16 @@ class PresenceJudge:
     def _queue(self, tenant: int, number: int) -> None:
         if tenant not in self._due:
             self._due[tenant] = OrderedDict()
-            self._turns.append(tenant)
+            self._round_robin.append(tenant)
         self._due[tenant][number] = None
 
     def _take_due(self) -> Iterator[int]:
-        """Remove and yield the queued peers. No tenant's peers keep another's waiting."""
-        while self._turns:
-            tenant = self._turns.popleft()
+        """Dequeue and yield the peers that may go online or offline, round robin by tenant."""
+        while self._round_robin:
+            tenant = self._round_robin.popleft()
             number, _ = self._due[tenant].popitem(last=False)
             if self._due[tenant]:
-                self._turns.append(tenant)
+                self._round_robin.append(tenant)
             else:
                 del self._due[tenant]
             yield number

@@ -1,6 +1,6 @@
-"""Sums the bytes that this server relays for each tenant, as readings for ``state.usage``.
+"""Sums the bytes that this server relays for each tenant, for the totals in ``state.usage``.
 
-The kernel's counters are no readings themselves: a repair of the firewall resets them, and they
+The kernel's counters cannot be used directly: a repair of the firewall resets them, and they
 outlive a tenant whose number is used again. Only their growth between two samples counts, so any
 doubt is resolved in the tenant's favour.
 """
@@ -20,7 +20,7 @@ class _TenantId(NamedTuple):
 
 
 class RelayUsage:
-    """The sums of one run of the replica, which is their epoch."""
+    """The bytes that this server has relayed for each tenant since this replica started."""
 
     def __init__(self) -> None:
         self._epoch = secrets.token_bytes(EPOCH_ID_BYTES)
@@ -28,7 +28,7 @@ class RelayUsage:
         self._sums: dict[_TenantId, int] = {}
 
     def add_sample(self, state: State, sample: Mapping[int, int]) -> None:
-        """Take the kernel's bytes by tenant. A former run may have counted the first sample."""
+        """Add the growth of the kernel's byte counters. The first sample is only the baseline."""
         last = sample if self._last_sample is None else self._last_sample
         sums = {}
         for number in {tenant.number for tenant in self._sums} | sample.keys():
@@ -40,7 +40,7 @@ class RelayUsage:
         self._last_sample = sample
 
     def readings(self) -> list[Reading]:
-        """Return the sums as of the last sample. Each relayed packet has come in and gone out."""
+        """Return each tenant's relayed bytes so far. Each byte counts both as in and as out."""
         return [
             Reading(tenant.number, self._epoch, Traffic(relay_in=count, relay_out=count))
             for tenant, count in self._sums.items()

@@ -13,11 +13,11 @@ from wgmap.net.resolver import resolve
 from wgmap.protocol.cluster_key import ClusterKey
 from wgmap.protocol.search import ForkError
 from wgmap.protocol.search_client import find_cluster
-from wgmap_cluster.endpoints import control_endpoints
 from wgmap_cluster.log.interface import LogStatus
+from wgmap_cluster.membership.endpoints import control_endpoints
+from wgmap_cluster.state.cluster_keys import usable_key
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Server
-from wgmap_cluster.state.signing_keys import usable_key
 from wgmap_cluster.state.state import State
 
 SEARCH_INTERVAL_S = 5.0

@@ -10,13 +10,13 @@ from its own copy of the replicated state, which the replica process streams to 
   replica commit it, and then acknowledges it.
 - **Notification** (Map-Notify): ``notifier.Notifier`` chooses the recipients, in ``on_lookup``
   and ``on_changes``. ``outbox.Outboxes`` sends it and retransmits it until it is acknowledged.
-- **Revocation**: it arrives as a row of the change stream, in ``follower.Follower.apply``. From
+- **Revocation**: it arrives as a row of the change stream, in ``StreamConsumer.apply``. From
   then on ``tables.Tables.peer_at`` rejects the peer, and ``Notifier._queue_revocations`` informs
   the agents. An agent that was offline catches up in ``Outboxes.on_agent_message``. The decision
   itself is made by the state machine, in ``wgmap_cluster.state``.
 
-Under a policy, ``verdicts`` decides what each answer and notification may say, and ``reviews``
-finds the agents that must hear of a change of the rules.
+Under a policy, ``verdicts`` decides what each answer and notification may contain.
+``policy_recheck`` finds the agents that must be notified of a change of the rules.
 
 ``holders`` serves the heartbeats of the members of groups. ``devices`` answers gateways, which
 learn of changes from ``change_feed``.

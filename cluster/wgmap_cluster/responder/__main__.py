@@ -28,8 +28,8 @@ from wgmap_cluster.responder.reflector import Reflector
 from wgmap_cluster.responder.runner import Responder
 from wgmap_cluster.responder.service import Service
 
-NICE = -5  # First packets wait for the responder, so it should not wait for a processor.
-MAX_REFRESH_TIMEOUT_S = 2.0  # The agent has asked another server by then.
+NICE = -5  # First packets wait for the responder, so it should not wait for a CPU.
+MAX_REFRESH_TIMEOUT_S = 2.0  # The agent has queried another server by then.
 
 
 def main() -> int:

@@ -11,7 +11,7 @@ UNAWAITED = 0  # the number of a proposal whose result is ignored
 
 
 class RefusedError(Exception):
-    """A datagram is dropped, and counted as ``rejected.<reason>``."""
+    """Raised to drop a datagram, which is counted as ``rejected.<reason>``."""
 
     def __init__(self, reason: str, detail: str = "") -> None:
         self.reason = reason
@@ -27,9 +27,9 @@ class Send(Struct, frozen=True):
 
 
 class Requeue(NamedTuple):
-    """Put a datagram back into the backlog, because its read barrier has finished.
+    """Queue a lookup to be served again, now that the tables are confirmed to be current.
 
-    The result of that barrier may be relied on until ``deadline``.
+    That confirmation, a read barrier, may be relied on until ``deadline``.
     """
 
     data: bytes

@@ -1,4 +1,4 @@
-"""Cookies, by which a peer shows that it receives packets at an endpoint.
+"""Cookies, by which a peer proves that it receives packets at an endpoint.
 
 The answer to a probe carries a cookie, and goes only to the probe's source. A peer that echoes the
 cookie in a Map-Register has therefore received a packet there, whatever source addresses its
@@ -19,18 +19,21 @@ PERIOD_S = 60.0  # A cookie is valid in the period in which it was issued, and i
 
 
 class Cookies:
-    """Issues and verifies the cookies of one responder process."""
+    """Issues and verifies the cookies by which a peer proves that it receives at an endpoint."""
 
     def __init__(self, secret: bytes) -> None:
-        """``secret`` must be new for each process, because ``now`` starts again at each boot."""
+        """Store the MAC key. It must be new for each process, as the clock restarts at boot."""
         self._secret = secret
 
     def issue(self, nonce: bytes, source: Endpoint, now: float) -> bytes:
-        """Return the cookie for a probe with this nonce and source."""
+        """Return the return-routability cookie for a NAT probe with this nonce and source."""
         return self._compute(nonce, source, int(now // PERIOD_S))
 
     def verify(self, proof: Proof, control_address: bytes, now: float) -> bool:
-        """Return whether a proof is valid for the peer with this packed control address."""
+        """Return whether a cookie proves that a peer receives packets at the endpoint it claims.
+
+        The peer is given by its packed control address.
+        """
         nonce = peer_nonce(control_address, proof.salt)
         period = int(now // PERIOD_S)
         return any(

@@ -1,4 +1,4 @@
-"""Has the kernel drop some of the lookups for contacts while far more arrive than are served.
+"""Random early drop of lookups in the kernel, while far more arrive than can be served.
 
 An agent repeats an unanswered lookup up to nine times, and even to shed a copy the responder must
 read it. At a few times its capacity it would do nothing else. The socket's buffer would then
@@ -6,11 +6,15 @@ overflow, which loses the registrations and acknowledgements that end an overloa
 
 So a filter on the socket drops such lookups at random, as in RED (RFC 2309, section 3). It passes
 enough of them that the backlog still sheds some, and so still decides among tenants and sources.
-Only an overloaded server has the filter: a tenant that is beyond its share does not count.
+
+The filter drops the lookups of all tenants, so no single tenant may switch it on. A tenant's
+lookups can be late just because they wait behind its own. So the tenant with the most late lookups
+does not count, nor does any that is beyond its share. The default tenant is the operator's, and
+always counts.
 """
 
 import socket
-from typing import NamedTuple
+from collections import Counter
 
 from wgmap.lisp.codec import TYPE_MAP_REQUEST
 from wgmap.lisp.messages import NOTIFIES
@@ -29,27 +33,36 @@ from wgmap.net.socket_filter import (
 )
 
 INTERVAL_S = 0.25  # between two adjustments; longer than the wait in a standing queue
-READ_PER_SERVED = 2  # the aim
+READ_PER_SERVED = 2  # the target ratio of datagrams read to datagrams served
 MIN_PASSED = 1 / 128
 _UDP_HEADER_BYTES = 8  # A filter sees them.
 _NONCE_OFFSET = 4  # RFC 9301, section 5.2
 
 
-class Outcomes(NamedTuple):
-    """Running counts of the datagrams for which an application's packet waits."""
+class Outcomes:
+    """Counts of the urgent datagrams, such as lookups, since the filter's last adjustment."""
 
-    served: int = 0
-    late: int = 0  # shed, although their tenant was within its share
+    def __init__(self) -> None:
+        self.served = 0
+        self.late = Counter[int]()  # by tenant: shed, although the tenant was within its share
+
+    def take(self) -> tuple[int, int]:
+        """Reset the counts, and return how many were served and how many late ones count."""
+        of_one_tenant = max((late for tenant, late in self.late.items() if tenant), default=0)
+        counts = self.served, self.late.total() - of_one_tenant
+        self.served = 0
+        self.late.clear()
+        return counts
 
 
 def next_part(passed: float, served: int, late: int) -> float:
-    """Return the part of the lookups to pass, after an interval with these outcomes."""
+    """Return the fraction of lookups to accept next, given the last interval's outcomes."""
     served_part = served / (served + late) if late else 1.0
     return min(1.0, max(MIN_PASSED, passed * READ_PER_SERVED * served_part))
 
 
 def program(passed: float) -> list[Instruction]:
-    """Return a filter that keeps this part of the Map-Requests that notify, and all the rest."""
+    """Return a BPF filter that accepts this fraction of contact lookups, and all other packets."""
     if passed >= 1:
         return list(ACCEPT)
     return [
@@ -66,26 +79,23 @@ def program(passed: float) -> list[Instruction]:
 
 
 class EarlyDrop:
-    """Adjusts the filter of the LISP socket. Its methods raise OSError."""
+    """Adjusts the BPF filter that drops lookups at random in an overload. Methods raise OSError."""
 
     def __init__(self, udp: socket.socket) -> None:
         self._udp = udp
         self._passed = 1.0
-        self._last = Outcomes()
         self._next_at = 0.0
 
     def start(self) -> None:
-        """Pass everything. The socket outlives a responder, and may still have its filter."""
+        """Reset the filter to accept everything: the socket may have an earlier responder's."""
         replace_program(self._udp, ACCEPT)
 
     def adjust(self, outcomes: Outcomes, now: float) -> None:
-        """Follow the outcomes since the last adjustment, if the next one is due."""
+        """Adapt the drop rate to the load since the last adjustment, if the next one is due."""
         if now < self._next_at:
             return
         self._next_at = now + INTERVAL_S
-        served = outcomes.served - self._last.served
-        passed = next_part(self._passed, served, outcomes.late - self._last.late)
-        self._last = outcomes
+        passed = next_part(self._passed, *outcomes.take())
         if passed != self._passed:
             self._passed = passed
             replace_program(self._udp, program(passed))

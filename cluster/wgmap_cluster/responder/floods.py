@@ -1,8 +1,8 @@
-"""Has the kernel drop the datagrams of a tenant that sends far more than its share can serve.
+"""Has nftables throttle a tenant that sends far more datagrams than its share can serve.
 
-All tenants share the sockets' buffers, and even to discard a datagram the responder must read
-it. A control address does not show its tenant, so the firewall is told the addresses of a tenant
-once that floods. In normal times it knows none, and only limits each host by itself.
+All tenants share the sockets' buffers, and even to discard a datagram the responder must read it. A
+control address does not show its tenant, so the firewall gets the addresses of a tenant once that
+floods. Normally it has none, and only rate-limits each host.
 """
 
 import asyncio
@@ -12,7 +12,7 @@ from wgmap.clock import now
 from wgmap.daemon.log import Log
 from wgmap.limits.token_bucket import RateLimiter
 from wgmap_cluster.interfaces import firewall
-from wgmap_cluster.responder.follower import Follower
+from wgmap_cluster.responder.stream_consumer import StreamConsumer
 
 # Datagrams of one tenant: per second, and burst. The firewall passes fewer, so a throttled tenant
 # exceeds this only with new addresses, or after the rules were loaded again.
@@ -24,25 +24,25 @@ _LOG = Log("responder.floods")
 class Floods:
     """Counts the datagrams of each tenant, and throttles those that flood."""
 
-    def __init__(self, follower: Follower) -> None:
-        self._follower = follower
+    def __init__(self, consumer: StreamConsumer) -> None:
+        self._consumer = consumer
         self._limit = RateLimiter(*FLOOD_RATE)
         self._flooded_at: dict[int, float] = {}  # by tenant
         self._has_flood = asyncio.Event()
 
     def count(self, tenant: int, time_s: float) -> None:
-        """Count a datagram that was read, whatever becomes of it."""
+        """Count a received datagram against its tenant's flood limit, even if it is dropped."""
         if tenant and not self._limit.allows(tenant, time_s):
             self._flooded_at[tenant] = time_s
             self._has_flood.set()
 
     async def run(self) -> NoReturn:
-        """Tell the firewall about floods until cancelled."""
+        """Keep the firewall's list of flooding tenants up to date, until cancelled."""
         while True:
             await self._has_flood.wait()
             since = now() - firewall.THROTTLE_S
             self._flooded_at = {tenant: at for tenant, at in self._flooded_at.items() if at > since}
-            tables = self._follower.tables
+            tables = self._consumer.tables
             addresses = {tenant: tables.control_addresses(tenant) for tenant in self._flooded_at}
             gateways = set[bytes]().union(*map(tables.gateway_addresses, addresses))
             names = ",".join(map(tables.tenant_label, addresses))

@@ -1,8 +1,8 @@
-"""Serves the heartbeats of the members of groups, and proposes their claims.
+"""Failover of groups: answers members' heartbeats, and proposes their claims to be the holder.
 
-``wgmap.protocol.holding`` defines the messages. The members decide when to claim, because each
-hears from all servers, whereas a server knows only whom it hears itself. A server refuses a claim
-that contradicts what it hears, and limits the rate of the others.
+``wgmap.protocol.holding`` defines the messages. The members decide when to claim, because each gets
+answers from all servers, whereas a server knows only the heartbeats that it receives itself. A
+server refuses a claim that contradicts those heartbeats, and rate-limits the others.
 """
 
 from collections import Counter
@@ -18,13 +18,13 @@ from wgmap.protocol.holding import (
     RECENT_S,
     SILENCE_S,
     Claim,
-    Standing,
+    HolderStatus,
     decode_heartbeat,
     encode,
 )
 from wgmap_cluster.responder.actions import UNAWAITED, Action, RefusedError, Send
-from wgmap_cluster.responder.follower import Effects, Follower
 from wgmap_cluster.responder.log_gate import LogGate
+from wgmap_cluster.responder.stream_consumer import Effects, StreamConsumer
 from wgmap_cluster.responder.tables import format_control_address
 from wgmap_cluster.state import commands
 from wgmap_cluster.state.commands import Hold
@@ -47,29 +47,32 @@ class _Watch:
 
 
 class Holders:
-    """Watches the holders of all groups. Its memory is lost in a restart, which is harmless."""
+    """Tracks the heartbeats of all groups' members. A restart loses this state, harmlessly."""
 
-    def __init__(self, follower: Follower, counters: Counter[str], gate: LogGate) -> None:
-        self._follower = follower
+    def __init__(self, consumer: StreamConsumer, counters: Counter[str], gate: LogGate) -> None:
+        self._consumer = consumer
         self._gate = gate
         self._counters = counters
         self._watches: dict[int, _Watch] = {}  # by group
         self._claim_limit = RateLimiter(*CLAIM_RATE)
 
     def serve(self, member: Peer, data: bytes, now: float) -> Iterator[Action]:
-        """Answer the heartbeat of an active peer. Raises RefusedError."""
+        """Answer a group member's heartbeat, and propose it as the holder if it may claim that.
+
+        Raises RefusedError.
+        """
         try:
             heartbeat = decode_heartbeat(data)
         except ValueError as error:
             raise RefusedError("malformed") from error
-        group = self._follower.tables.group_of(member)
+        group = self._consumer.tables.group_of(member)
         if group is None:
             raise RefusedError("not_owner", f"{member.name} is no member of a group")
         watch = self._watch(group, now)
         was_free = watch.holder_ready_at == -inf
         self._record(watch, member, now, is_ready=heartbeat.is_ready)
         has_resigned = watch.holder_ready_at == -inf and not was_free
-        if not self._follower.is_authoritative(now):
+        if not self._consumer.is_authoritative(now):
             return
         claims = heartbeat.is_ready and self._may_claim(group, watch, member, heartbeat.claim, now)
         if claims and (hold := self._admitted_hold(group, member, now)):
@@ -79,15 +82,15 @@ class Holders:
         elif has_resigned and self._claim_limit.allows(member.number, now):
             yield from self._tell_members(group, now)
         else:
-            yield self._standing(watch, member, now)
+            yield self._group_status(watch, member, now)
 
     def on_changes(self, effects: Effects, now: float) -> Iterator[Action]:
-        """Tell the members of the groups that have a new holder, and forget removed groups."""
+        """Notify the members of each group that has a new holder, and forget removed groups."""
         for number in effects.removed_peers:
             self._watches.pop(number, None)
-        if not (self._watches and self._follower.is_authoritative(now)):
+        if not (self._watches and self._consumer.is_authoritative(now)):
             return
-        tables = self._follower.tables
+        tables = self._consumer.tables
         for peer in filter(None, map(tables.peers.get, {row.peer for row in effects.added})):
             group = tables.held_group(peer)
             watch = self._watches.get(peer.spec.group)
@@ -95,11 +98,11 @@ class Holders:
                 yield from self._tell_members(group, now)
 
     def _watch(self, group: Peer, now: float) -> _Watch:
-        """Return the watch of a group, after bringing it up to date with the tables."""
+        """Return the heartbeat state of a group, after updating it from the tables."""
         watch = self._watches.setdefault(group.number, _Watch())
-        holder = self._follower.tables.holder(group)
+        holder = self._consumer.tables.holder(group)
         number = holder.number if holder else 0
-        # If no member was heard, the fault may be this server's, so the silence starts again.
+        # If no member sent a heartbeat, the fault may be this server's, so the timeout restarts.
         if number != watch.holder or now - watch.heard_at > RECENT_S:
             watch.holder = number
             watch.holder_ready_at = now if holder else -inf
@@ -117,7 +120,7 @@ class Holders:
     def _may_claim(
         self, group: Peer, watch: _Watch, member: Peer, claim: Claim, now: float
     ) -> bool:
-        """Return whether to propose a claim of a member that is ready, and charge it for that."""
+        """Return whether to propose a ready member's claim to be holder, and rate-limit it."""
         assert group.spec.as_group is not None
         if claim is Claim.NONE or member.number == watch.holder or group.suspended:
             return False
@@ -126,37 +129,37 @@ class Holders:
         is_pending = now - watch.proposed_at < HEARTBEAT_S / 2  # Two standbys claim at once.
         if not (has_new_address or (is_free and not is_pending)):
             return False
-        if not self._follower.tables.mappings_of(member.number):
+        if not self._consumer.tables.mappings_of(member.number):
             return False
         is_allowed = self._claim_limit.allows(member.number, now)
         self._counters["rejected.limited"] += not is_allowed
         return is_allowed
 
     def _admitted_hold(self, group: Peer, member: Peer, now: float) -> Hold | None:
-        hold = Hold(group.number, member.number, held_version(self._follower.tables, group))
+        hold = Hold(group.number, member.number, held_version(self._consumer.tables, group))
         with suppress(commands.RefusedError):
             if self._gate.admits(hold, member.tenant, member.number, now):
                 return hold
         return None
 
     def _tell_members(self, group: Peer, now: float) -> Iterator[Send]:
-        tables = self._follower.tables
+        tables = self._consumer.tables
         watch = self._watch(group, now)
         for member in sorted(tables.groups.members(group.number)):
-            yield self._standing(watch, tables.peers[member], now)
+            yield self._group_status(watch, tables.peers[member], now)
 
-    def _standing(self, watch: _Watch, member: Peer, now: float) -> Send:
-        tables = self._follower.tables
+    def _group_status(self, watch: _Watch, member: Peer, now: float) -> Send:
+        tables = self._consumer.tables
         others = (
             tables.peers[other].name
             for other in watch.ready_at
             if other != member.number and other in tables.peers
         )
-        standing = Standing(
+        status = HolderStatus(
             index=tables.index,
             holder=tables.peers[watch.holder].name if watch.holder else "",
             is_yours=watch.holder == member.number,
             silence_s=now - watch.holder_ready_at,
             other_ready=next(others, ""),
         )
-        return Send((format_control_address(member), LISP_PORT), encode(standing))
+        return Send((format_control_address(member), LISP_PORT), encode(status))

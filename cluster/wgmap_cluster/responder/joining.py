@@ -6,7 +6,7 @@ that nobody can fill the log with commands that change nothing. ``wgmap.protocol
 the messages.
 
 The search for a host's addresses usually ends at once. In a crowded pool it goes on in the
-background, one piece at a time, and its tenant's other joins are dropped until it has ended.
+background, one time slice at a time, and its tenant's other joins are dropped meanwhile.
 """
 
 import re
@@ -15,14 +15,14 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from wgmap.protocol.joining import Answer, Request, ServerRequest, Status, decode, encode
-from wgmap_cluster import agent_config
-from wgmap_cluster.membership_file import SavedMembership
-from wgmap_cluster.rate_limit import has_room
+from wgmap_cluster.membership.membership_file import SavedMembership
+from wgmap_cluster.peer_config import agent_config
 from wgmap_cluster.responder.actions import PROPOSAL_TIMEOUT_S, Action, RefusedError, Send
-from wgmap_cluster.responder.follower import Follower
 from wgmap_cluster.responder.limits import MAX_JOIN_BYTES
 from wgmap_cluster.responder.log_gate import LogGate
-from wgmap_cluster.responder.shares import TenantTime, Turns
+from wgmap_cluster.responder.shares import TenantScheduler, TenantTime
+from wgmap_cluster.responder.stream_consumer import StreamConsumer
+from wgmap_cluster.runtime.rate_limit import has_capacity
 from wgmap_cluster.state import commands, searches
 from wgmap_cluster.state.commands import Command, Join, JoinServer, Origin, Reason, Refused
 from wgmap_cluster.state.pools import Search
@@ -32,7 +32,7 @@ from wgmap_cluster.stream.messages import Propose, ProposeResult, Source
 
 MAX_IN_FLIGHT = 256  # joins that are being committed; further requests are dropped and counted
 MAX_IN_FLIGHT_PER_INVITATION = MAX_IN_FLIGHT // 4
-MAX_NAME_LENGTH = 40  # This leaves room for a number that makes the name unique.
+MAX_NAME_LENGTH = 40  # This leaves space for a number that makes the name unique.
 # The replica fills in the origin and the time.
 _PLACEHOLDER_ORIGIN = Origin("replica", "", "", author=Author.TENANT)
 
@@ -47,18 +47,18 @@ class PendingJoin(NamedTuple):
 
 
 class Joining:
-    """Proposes joins and answers the hosts."""
+    """Proposes hosts' join requests to the log, and answers them."""
 
     def __init__(
-        self, follower: Follower, counters: Counter[str], time: TenantTime, gate: LogGate
+        self, consumer: StreamConsumer, counters: Counter[str], time: TenantTime, gate: LogGate
     ) -> None:
-        self._follower = follower
+        self._consumer = consumer
         self._gate = gate
         self._counters = counters
         self._pending: dict[int, PendingJoin] = {}  # by proposal number
         self._searches: dict[int, tuple[Search[Command], Source]] = {}  # by tenant
         self._time = time
-        self._turns = Turns(time)
+        self._scheduler = TenantScheduler(time)
         self._last_number = 0  # It counts down, because registrations use the positive numbers.
 
     def serve(self, invitation: str, data: bytes, source: Source, now: float) -> Iterator[Action]:
@@ -70,18 +70,18 @@ class Joining:
             command = self._decode(invitation, data)
         except ValueError as error:
             raise RefusedError("malformed") from error
-        tenant = self._follower.tables.invitations[invitation].tenant
+        tenant = self._consumer.tables.invitations[invitation].tenant
         if tenant in self._searches:
             raise RefusedError("join_limited")
-        search = searches.complete(self._follower.tables, command)
+        search = searches.complete(self._consumer.tables, command)
         yield from self._advance(tenant, search, source, now)
 
     def tick(self, now: float) -> list[Action]:
-        """Continue the search of the tenant whose turn it is."""
-        if (tenant := self._turns.pop(now)) is None:
+        """Continue one joining host's search for free addresses; tenants take turns."""
+        if (tenant := self._scheduler.pop(now)) is None:
             return []
         try:
-            with self._time.piece(tenant, now):
+            with self._time.time_slice(tenant, now):
                 return list(self._advance(tenant, *self._searches.pop(tenant), now))
         except RefusedError as refused:
             self._counters[f"rejected.{refused.reason}"] += 1
@@ -89,16 +89,16 @@ class Joining:
 
     def next_due(self) -> float:
         """Return the time at which ``tick`` has work to do, or infinity."""
-        return self._turns.next_due()
+        return self._scheduler.next_due()
 
     def _advance(
         self, tenant: int, search: Search[Command], source: Source, now: float
     ) -> Iterator[Action]:
-        """Do one piece of a search. After the last one, answer the host or propose its join."""
+        """Run one time slice of an address search. At its end, answer or propose the join."""
         command = searches.advance(search)
         if command is None:
             self._searches[tenant] = search, source
-            self._turns.add(tenant, now)
+            self._scheduler.add(tenant, now)
             return
         assert isinstance(command, Join | JoinServer)
         answer = self._answer_from_tables(command)
@@ -111,7 +111,7 @@ class Joining:
         self, command: Join | JoinServer, source: Source, tenant: int, now: float
     ) -> Iterator[Propose]:
         invitation = command.invitation
-        if not self._follower.is_attached:
+        if not self._consumer.is_attached:
             raise RefusedError("join_no_replica")
         self._pending = {
             number: pending
@@ -128,7 +128,7 @@ class Joining:
             pending.command.invitation == invitation for pending in self._pending.values()
         )
         tenant_joins = sum(pending.tenant == tenant for pending in self._pending.values())
-        is_full = not has_room(MAX_IN_FLIGHT, len(self._pending), tenant_joins)
+        is_full = not has_capacity(MAX_IN_FLIGHT, len(self._pending), tenant_joins)
         if is_full or invitation_joins >= MAX_IN_FLIGHT_PER_INVITATION:
             raise RefusedError("join_overload")
         if not self._gate.admits(command, tenant, invitation, now):
@@ -138,8 +138,8 @@ class Joining:
         yield Propose(self._last_number, command)
 
     def _decode(self, invitation: str, data: bytes) -> Join | JoinServer:
-        """Decode the kind of request that the invitation allows. Raises ValueError."""
-        if not self._follower.tables.invitations[invitation].for_server:
+        """Decode a host's or server's join request into a command. Raises ValueError."""
+        if not self._consumer.tables.invitations[invitation].for_server:
             host = decode(data, Request)
             name = sanitize_host_name(host.host)
             return Join(invitation, host.control_key, name, _PLACEHOLDER_ORIGIN)
@@ -163,8 +163,8 @@ class Joining:
         yield Send(pending.source, encode(answer or Answer(Status.UNAVAILABLE)))
 
     def _answer_from_tables(self, command: Join | JoinServer) -> Answer | None:
-        """Return the answer, or None if the command would change the state and needs a commit."""
-        state = self._follower.tables
+        """Answer a join from the tables, or return None if it needs a commit to the log."""
+        state = self._consumer.tables
         try:
             if decide(state, command).rows:
                 return None
@@ -178,7 +178,7 @@ class Joining:
 
 def _refusal(refused: Refused) -> Answer:
     if refused.reason in {Reason.RACED, Reason.RESTORING}:
-        return Answer(Status.UNAVAILABLE)  # The host asks again.
+        return Answer(Status.UNAVAILABLE)  # The host retries.
     return Answer(Status.REFUSED, str(refused))
 
 

@@ -1,9 +1,9 @@
-"""Rate limits: each peer's budget at a responder, and the price of each kind of work.
+"""Rate limits: each peer's budget at a responder, and the cost of each kind of work.
 
 The unit of work is one typical lookup, or one packet sent. A peer pays for the work that it causes.
 Work whose amount another peer can influence is charged to a separate account, so that nobody can
 spend the budget that a peer needs for its own lookups and registrations. The benchmark of a hostile
-peer checks the prices. All peers of a tenant together are limited by ``shares``.
+peer checks the costs. All peers of a tenant together are limited by ``shares``.
 """
 
 from collections.abc import Iterator
@@ -13,23 +13,23 @@ from dataclasses import dataclass
 from wgmap.addresses import IPAddress
 from wgmap.limits.token_bucket import Rate, RateLimiter, Unlimited
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster.rate_limit import TENANT_SHARE, ProcessorBudget
 from wgmap_cluster.responder.actions import RefusedError
 from wgmap_cluster.responder.shares import TenantTime
+from wgmap_cluster.runtime.rate_limit import TENANT_SHARE, CpuBudget
 from wgmap_cluster.state.rows import Peer
 
-# The extra price, in typical registrations, of a change with a prefix that is wider than a host.
+# The extra cost, in typical registrations, of a change with a prefix that is wider than a host.
 # The prefix has to be split around other peers' prefixes again, which takes up to 5 ms.
-WIDE_PREFIX_PRICE = 16
+WIDE_PREFIX_COST = 16
 MAX_REQUEST_BYTES = 1500  # of a Map-Request; 32 IPv6 records with an instance ID take 1,024
 MAX_JOIN_BYTES = 1024  # of a join request; that of a server has up to 620
 MAX_REPORT_BYTES = 1024  # of an agent's report, which has up to 700
 # In typical registrations. A report may be written to the log, and its answer has up to 8 packets.
-REPORT_PRICE = 4
-# A part of the processor, and a burst in seconds. Under a policy, a peer may use more than this
-# only while its tenant keeps half of its burst for its other peers.
-PEER_POLICY_PROCESSOR = (0.025, 0.025)
-# About twice the time of a typical lookup. The price of a request covers this much.
+REPORT_COST = 4
+# A fraction of a CPU, and a burst in seconds. Under a policy, a peer may use more than this only
+# while its tenant keeps half of its burst for its other peers.
+PEER_POLICY_CPU = (0.025, 0.025)
+# About twice the time of a typical lookup. The cost of a request covers this much.
 PREPAID_S = 0.00025
 
 
@@ -45,7 +45,7 @@ class Settings:
             ``acks`` and ``large_answers``. None means no limit.
         registers: The rate of ``Budget.registers``. None means no limit.
         fan_out: The rate of ``Budget.fan_out``. None means no limit.
-        tenant_time: A tenant's part of the processor for its requests, and again for its
+        tenant_time: A tenant's fraction of a CPU for its requests, and again for its
             notifications.
         joins: Join requests through one tunnel of an invitation.
         per_pair: Notifications about one initiator to one destination, weighted by size. This
@@ -53,7 +53,7 @@ class Settings:
         per_destination: Notifications about all initiators to one destination.
         changes_per_subject: Published changes of one subject, weighted by size. Further changes
             are coalesced.
-        notifications_per_turn: Notifications of changes and retransmissions that are sent before
+        notification_batch: Notifications of changes and retransmissions that are sent before
             the socket is read again.
         relay: This server's control key, from which relay addresses are derived. None if the
             server does not relay.
@@ -69,12 +69,12 @@ class Settings:
     per_pair: Rate = (50.0, 400)
     per_destination: Rate = (500.0, 1000)
     changes_per_subject: Rate = (5.0, 20)
-    notifications_per_turn: int = 4
+    notification_batch: int = 4
     relay: PublicKey | None = None
 
 
 class Budget:
-    """The accounts of all peers and tenants: rate limiters by peer number, or by tenant.
+    """The rate limiters (*accounts*) of all peers and tenants, by peer number or by tenant.
 
     Attributes:
         requests: The peer's lookups, DNS queries, heartbeats, queries about devices, and datagrams
@@ -93,7 +93,7 @@ class Budget:
             the subscribers cause them. While this account is empty, its next change is delayed.
         request_time: A tenant's time for all its datagrams, and for applying its changed rows.
             While this account is empty, its datagrams wait in the backlog.
-        notification_time: A tenant's time for publishing changes, revocations and reviews, and for
+        notification_time: A tenant's time for publishing changes, revocations and rechecks, and for
             retransmissions. It is separate so that no flood of requests delays a revocation.
     """
 
@@ -106,13 +106,13 @@ class Budget:
         self.fan_out = _make_account(settings.fan_out)
         self.request_time = TenantTime(settings.tenant_time)
         self.notification_time = TenantTime(settings.tenant_time)
-        self._peer_time = ProcessorBudget(*PEER_POLICY_PROCESSOR)
+        self._peer_time = CpuBudget(*PEER_POLICY_CPU)
 
     @contextmanager
     def policy_time(self, peer: Peer, now: float) -> Iterator[None]:
-        """Charge a peer for a request that a policy can make costly, to protect its neighbours.
+        """Charge a peer the CPU time of a policy evaluation, to protect its tenant's other peers.
 
-        Raises RefusedError while the peer is in debt and its tenant is low on time.
+        Raises RefusedError while the peer is over its budget and its tenant is low on CPU time.
         """
         is_in_debt = self._peer_time.debt_s(peer.number, now)
         if is_in_debt and self.request_time.is_low(peer.tenant, now):
@@ -120,9 +120,9 @@ class Budget:
         with self._peer_time.measure(peer.number, now, PREPAID_S):
             yield
 
-    def check_piece(self) -> None:
-        """Raise RefusedError if a tenant's request has taken too long to go on."""
-        if self.request_time.is_piece_over:
+    def check_time_slice(self) -> None:
+        """Raise RefusedError if a tenant's request has used up its time slice."""
+        if self.request_time.is_slice_over:
             raise RefusedError("policy_limited")
 
 
@@ -130,40 +130,40 @@ def _make_account(rate: Rate | None) -> RateLimiter:
     return Unlimited() if rate is None else RateLimiter(*rate)
 
 
-def notification_price(record_count: int) -> int:
-    """Return the work that a notification causes its recipient, in typical notifications."""
+def notification_cost(record_count: int) -> int:
+    """Return the cost of a notification for its recipient, in typical notifications."""
     return 1 + record_count // 4
 
 
-def change_price(mapping_count: int) -> int:
+def change_cost(mapping_count: int) -> int:
     """Return the work that a peer's change causes each subscriber, in typical changes.
 
-    An agent may have to replace a route and an element of its filter for every prefix.
+    For every prefix, an agent may have to replace a route and an element of an nftables set.
     """
     return 1 + mapping_count // 16
 
 
-def decoding_price(size: int, record_count: int) -> int:
-    """Return the price of a Map-Request of ``size`` bytes that needs the general codec.
+def decoding_cost(size: int, record_count: int) -> int:
+    """Return the cost of a Map-Request of ``size`` bytes that needs the general codec.
 
     Work on a datagram cannot be interrupted, so the delay that it causes others grows with the
-    square of its duration (the Pollaczek-Khinchine formula). The price grows likewise.
+    square of its duration (the Pollaczek-Khinchine formula). The cost grows likewise.
     """
     duration = 3 + record_count + size // 32  # in lookups, as measured for the worst layouts
     return duration * duration
 
 
-def register_price(data: bytes, mapping_count: int) -> int:
-    """Return the price of a Map-Register in typical registrations, without parsing it.
+def register_cost(data: bytes, mapping_count: int) -> int:
+    """Return the cost of a Map-Register in typical registrations, without parsing it.
 
     ``mapping_count`` is the number of mappings that the sender has now. Even a short message may
     withdraw all of them, or get all of them in its answer.
     """
     record_count = data[3] if len(data) > 3 else 0  # RFC 9301, section 5.6
     excess = len(data) // 512 + max(record_count, mapping_count) // 4  # 0 for a typical host
-    return 1 + 4 * excess  # Long work delays others disproportionately: see decoding_price().
+    return 1 + 4 * excess  # Long work delays others disproportionately: see decoding_cost().
 
 
-def catch_up_price(size: int) -> int:
-    """Return the price of finding and encoding ``size`` bytes of revocations."""
+def catch_up_cost(size: int) -> int:
+    """Return the cost of finding and encoding ``size`` bytes of revocations."""
     return 16 + size // 16

@@ -1,17 +1,17 @@
-"""The check of every command that a host causes, before the responder proposes it.
+"""Admission control for the commands that hosts cause, before they are proposed to the log.
 
-A command passes if it would change the tables, and fits into its tenant's share of the log
-(``stream.log_share``). Any other is dropped; a host repeats its message until it sees the effect.
+A command is admitted if it would change the tables, and fits into its tenant's share of the log
+(``stream.log_share``). Any other is dropped; a host retransmits until it sees the effect.
 """
 
 from collections import Counter
 from collections.abc import Hashable
 
 from wgmap.limits.token_bucket import RateLimiter
-from wgmap_cluster.responder.follower import Follower
+from wgmap_cluster.responder.stream_consumer import StreamConsumer
 from wgmap_cluster.state.commands import Command, Register
 from wgmap_cluster.state.rules import decide
-from wgmap_cluster.stream.log_share import LogShare, price_of
+from wgmap_cluster.stream.log_share import LogShare, cost_of
 
 # Bytes per second and burst. A tenant spends its share no faster than this, which limits its
 # proposals in flight, behind which others wait. The burst is about 150 typical registrations.
@@ -21,38 +21,41 @@ MODEST_SENDER = (30.0, 48_000)
 
 
 class LogGate:
-    """Decides which commands of hosts are proposed. The default tenant has no limit."""
+    """Rate-limits the log writes that hosts cause, by tenant. The default tenant has no limit."""
 
-    def __init__(self, follower: Follower, counters: Counter[str]) -> None:
-        self._follower = follower
+    def __init__(self, consumer: StreamConsumer, counters: Counter[str]) -> None:
+        self._consumer = consumer
         self._counters = counters
         self._share = LogShare()
         self._pace = RateLimiter(*TENANT_PACE)
         self._senders = RateLimiter(*MODEST_SENDER)
 
     def admits(self, command: Command, tenant: int, sender: Hashable, now: float) -> bool:
-        """Return whether to propose a command, and charge for it. Raises commands.RefusedError."""
-        tables = self._follower.tables
+        """Return whether a host's command changes anything and fits the rate limit for the log.
+
+        If so, its cost is charged. Raises commands.RefusedError if the command would be refused.
+        """
+        tables = self._consumer.tables
         rows = decide(tables, command).rows
         if not rows:
             return False
-        price = price_of(command, rows)
+        cost = cost_of(command, rows)
         if isinstance(command, Register) and tenant:
             # If a change through another server comes first, this one rewrites every mapping.
             mappings = tables.mappings_of(tables.addresses[command.control_address])
-            price = max(price, price_of(command, mappings))
-        return self.pays(price, tenant, sender, now)
+            cost = max(cost, cost_of(command, mappings))
+        return self.try_charge(cost, tenant, sender, now)
 
-    def pays(self, price: int, tenant: int, sender: Hashable, now: float) -> bool:
-        """Charge a price to a peer or an invitation and to its tenant, or return False."""
+    def try_charge(self, cost: int, tenant: int, sender: Hashable, now: float) -> bool:
+        """Charge log bytes to a sender and its tenant, or return False if that exceeds a limit."""
         if not tenant:
             return True
-        tables = self._follower.tables
-        is_modest = not self._senders.wait_s(sender, now, price)
+        tables = self._consumer.tables
+        is_modest = not self._senders.wait_s(sender, now, cost)
         is_too_fast = self._pace.debt_s(tenant, now)
-        if is_too_fast or self._share.take(tables, tenant, price, now, is_urgent=is_modest):
+        if is_too_fast or self._share.take(tables, tenant, cost, now, is_urgent=is_modest):
             self._counters["rejected.log_share"] += 1
             return False
-        self._pace.charge(tenant, now, price)
-        self._senders.charge(sender, now, price)
+        self._pace.charge(tenant, now, cost)
+        self._senders.charge(sender, now, cost)
         return True

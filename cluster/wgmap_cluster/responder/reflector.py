@@ -27,11 +27,11 @@ from wgmap_cluster.responder.searches import Searches
 
 MAX_ANSWERS_PER_S = 50_000  # for all agents together
 SOURCE_RATE = (500.0, 2000)  # per second, and burst; many agents may be behind one NAT
-PROBES_PER_TURN = 4  # Then the event loop serves lookups again.
+PROBE_BATCH = 4  # Then the event loop serves lookups again.
 
 
 class Reflector:
-    """Answers probes on raw IPv4 and IPv6 sockets."""
+    """Answers NAT probes on raw IPv4 and IPv6 sockets, like a STUN server."""
 
     def __init__(
         self,
@@ -53,7 +53,7 @@ class Reflector:
             asyncio.get_running_loop().add_reader(sock, self._on_readable, sock)
 
     def _on_readable(self, sock: socket.socket) -> None:
-        for _ in range(PROBES_PER_TURN):
+        for _ in range(PROBE_BATCH):
             with suppress(OSError):
                 try:
                     received = rawport.receive(sock)

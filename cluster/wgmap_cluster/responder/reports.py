@@ -1,6 +1,6 @@
-"""Serves the reports of agents: answers with their assignments, and records what they report.
+"""Answers agents' status reports with their assignments, and records the reports in the log.
 
-``wgmap.protocol.following`` defines the messages. A report is written to the log only if it is
+``wgmap.protocol.assignments`` defines the messages. A report is written to the log only if it is
 about the current assignment and differs from the recorded one, and then in a batch with others.
 Nothing waits for that commit, because the agent repeats its report until an answer shows it.
 """
@@ -11,13 +11,13 @@ from contextlib import suppress
 from itertools import islice
 from math import inf
 
-from wgmap.protocol.following import Answer, Notice, decode_report, encode
-from wgmap_cluster.agent_config import assignment, is_outdated
-from wgmap_cluster.rate_limit import has_room
+from wgmap.protocol.assignments import Answer, Notice, decode_report, encode
+from wgmap_cluster.peer_config.agent_config import assignment, is_outdated
 from wgmap_cluster.responder.actions import UNAWAITED, Action, RefusedError, Send
-from wgmap_cluster.responder.follower import Follower
 from wgmap_cluster.responder.limits import MAX_REPORT_BYTES
 from wgmap_cluster.responder.log_gate import LogGate
+from wgmap_cluster.responder.stream_consumer import StreamConsumer
+from wgmap_cluster.runtime.rate_limit import has_capacity
 from wgmap_cluster.state import commands
 from wgmap_cluster.state.commands import MAX_REPORTS, RecordReports
 from wgmap_cluster.state.prefixes import is_prefix
@@ -29,17 +29,20 @@ MAX_WAITING = 8 * MAX_REPORTS  # for the next batches; further reports are recor
 
 
 class Reports:
-    """Answers reports, and proposes those that are new."""
+    """Answers agents' status reports with their assignments, and logs the changed reports."""
 
-    def __init__(self, follower: Follower, gate: LogGate) -> None:
-        self._follower = follower
+    def __init__(self, consumer: StreamConsumer, gate: LogGate) -> None:
+        self._consumer = consumer
         self._gate = gate
         self._waiting: dict[bytes, HostReport] = {}  # by control address
         self._waiting_by_tenant = Counter[int]()
         self._next_batch_at = 0.0
 
     def serve(self, peer: Peer, data: bytes, source: Source, now: float) -> Iterator[Action]:
-        """Answer the report of a peer, which may be suspended. Raises RefusedError."""
+        """Answer an agent's status report with its assignment, even if it is suspended.
+
+        A changed report is queued for the log. Raises RefusedError.
+        """
         if len(data) > MAX_REPORT_BYTES or not peer.control_key:
             raise RefusedError("malformed")
         try:
@@ -48,9 +51,9 @@ class Reports:
             raise RefusedError("malformed") from error
         if not all(map(is_prefix, report.routes)):
             raise RefusedError("malformed")
-        if not self._follower.is_authoritative(now):
+        if not self._consumer.is_authoritative(now):
             raise RefusedError("report_no_lease", peer.name)
-        tables = self._follower.tables
+        tables = self._consumer.tables
         assigned = assignment(peer, tables)
         row = HostReport(
             report.version, report.routes, report.digest, report.refusal, report.tenant
@@ -58,7 +61,7 @@ class Reports:
         is_current = report.digest == assigned.digest()
         is_recorded = is_current and row == peer.report
         own_reports = self._waiting_by_tenant[peer.tenant]
-        fits = has_room(MAX_WAITING, len(self._waiting), own_reports)
+        fits = has_capacity(MAX_WAITING, len(self._waiting), own_reports)
         if is_current and not is_recorded and fits and self._passes_gate(peer, row, now):
             self._waiting_by_tenant[peer.tenant] += peer.control_address not in self._waiting
             self._waiting[peer.control_address] = row
@@ -72,11 +75,11 @@ class Reports:
         return False
 
     def answer_suspended(self, peer: Peer, source: Source) -> list[Action]:
-        """Answer any other datagram of a suspended agent, which thus keeps its control tunnel."""
-        return [Send(source, encode(Notice(is_outdated(peer, self._follower.tables))))]
+        """Answer a suspended agent's datagram with a bare notice, to keep its control tunnel up."""
+        return [Send(source, encode(Notice(is_outdated(peer, self._consumer.tables))))]
 
     def tick(self, now: float) -> Iterator[Action]:
-        """Propose the reports that wait, if their batch is due."""
+        """Propose the agents' queued status reports to the log, if their batch is due."""
         if now < self.next_due():
             return
         self._next_batch_at = now + BATCH_INTERVAL_S
@@ -88,4 +91,4 @@ class Reports:
 
     def next_due(self) -> float:
         """Return the time at which ``tick`` has work to do, or infinity."""
-        return self._next_batch_at if self._waiting and self._follower.is_attached else inf
+        return self._next_batch_at if self._waiting and self._consumer.is_attached else inf

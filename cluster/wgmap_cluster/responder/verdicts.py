@@ -1,4 +1,4 @@
-"""The verdicts of the tenants' policies about pairs of peers (``wgmap_cluster.policy``)."""
+"""Caches the policy verdicts (ACL decisions) for pairs of peers (``wgmap_cluster.policy``)."""
 
 from typing import NamedTuple
 
@@ -13,12 +13,12 @@ from wgmap_cluster.state.rows import Peer
 MAIN_CACHE_SIZE = 1 << 16  # for the default tenant; thousands of others get smaller caches
 
 
-class _Judged(NamedTuple):
-    """The policy of a tenant, and the peers that were judged under it, by number."""
+class _TenantPolicy(NamedTuple):
+    """A tenant's decoded policy, and the cached policy attributes of its peers, by number."""
 
     access: Access
     parties: dict[int, Party]
-    pools: dict[int, Pool]  # of those that speak for devices
+    pools: dict[int, Pool]  # of the peers that represent devices
 
 
 class Verdicts:
@@ -26,17 +26,17 @@ class Verdicts:
 
     def __init__(self, tables: Tables) -> None:
         self._tables = tables
-        self._tenants: dict[int, _Judged] = {}
+        self._tenants: dict[int, _TenantPolicy] = {}
 
     def invalidate_tenant(self, tenant: int) -> None:
         """Forget a tenant's policy, after it has changed."""
         self._tenants.pop(tenant, None)
 
     def invalidate_peer(self, tenant: int, peer: int) -> None:
-        """Forget a peer of a tenant, after its row, its group or its devices have changed."""
-        if judged := self._tenants.get(tenant):
-            judged.parties.pop(peer, None)
-            judged.pools.pop(peer, None)
+        """Drop a peer's cached policy attributes, after its row, group or devices changed."""
+        if tenant_policy := self._tenants.get(tenant):
+            tenant_policy.parties.pop(peer, None)
+            tenant_policy.pools.pop(peer, None)
 
     def access(self, tenant: int) -> Access | None:
         """Return the policy of a tenant, if it has one."""
@@ -45,24 +45,26 @@ class Verdicts:
         return (self._tenants.get(tenant) or self._load(tenant)).access
 
     def about(self, subject: Peer, agent: Peer) -> Verdict | None:
-        """Return the verdict about a peer for an agent, or None if the two may not meet."""
+        """Return the policy verdict about a peer for an agent, or None if it denies all traffic."""
         tenant = agent.tenant
         if tenant != subject.tenant:
             return None
         if tenant not in self._tables.policies or subject.number == agent.number:
             return UNRESTRICTED
-        judged = self._tenants.get(tenant) or self._load(tenant)
-        access, parties, pools = judged
+        tenant_policy = self._tenants.get(tenant) or self._load(tenant)
+        access, parties, pools = tenant_policy
         if subject.number not in parties:
-            self._judge(judged, subject)
+            self._evaluate(tenant_policy, subject)
         if agent.number not in parties:
-            self._judge(judged, agent)
+            self._evaluate(tenant_policy, agent)
         if subject.number in pools or agent.number in pools:
-            return merged_verdict(access, _sides(judged, subject), _sides(judged, agent))
+            return merged_verdict(
+                access, _sides(tenant_policy, subject), _sides(tenant_policy, agent)
+            )
         return access.verdict(parties[subject.number], parties[agent.number])
 
     def about_prefix(self, owner: int, prefix: bytes, agent: Peer) -> Verdict | None:
-        """Return the verdict about the owner of a prefix, or None if that prefix is hidden."""
+        """Return the policy verdict about a prefix's owner, or None if the prefix is hidden."""
         subject = self._tables.peers[owner]
         verdict = self.about(subject, agent)
         if verdict is None or verdict.is_unrestricted:
@@ -72,19 +74,25 @@ class Verdicts:
         grants = verdict.grants(prefix, announced_spec(self._tables, subject))
         return None if grants is None else verdict
 
-    def _judge(self, judged: _Judged, peer: Peer) -> None:
-        judged.parties[peer.number] = judged.access.party(judged_spec(self._tables, peer))
-        if pool := pool_of(judged.access, self._tables, peer):
-            judged.pools[peer.number] = pool
+    def _evaluate(self, tenant_policy: _TenantPolicy, peer: Peer) -> None:
+        tenant_policy.parties[peer.number] = tenant_policy.access.party(
+            judged_spec(self._tables, peer)
+        )
+        if pool := pool_of(tenant_policy.access, self._tables, peer):
+            tenant_policy.pools[peer.number] = pool
 
-    def _load(self, tenant: int) -> _Judged:
+    def _load(self, tenant: int) -> _TenantPolicy:
         data = content(self._tables, tenant, self._tables.policies[tenant].digest)
         cache_size = DEFAULT_CACHE_SIZE if tenant else MAIN_CACHE_SIZE
         access = Access(Document.decode(data).rule_set, cache_size)
-        self._tenants[tenant] = _Judged(access, {}, {})
+        self._tenants[tenant] = _TenantPolicy(access, {}, {})
         return self._tenants[tenant]
 
 
-def _sides(judged: _Judged, peer: Peer) -> tuple[Party | Pool, ...]:
-    party = judged.parties[peer.number]
-    return (party, judged.pools[peer.number]) if peer.number in judged.pools else (party,)
+def _sides(tenant_policy: _TenantPolicy, peer: Peer) -> tuple[Party | Pool, ...]:
+    party = tenant_policy.parties[peer.number]
+    return (
+        (party, tenant_policy.pools[peer.number])
+        if peer.number in tenant_policy.pools
+        else (party,)
+    )

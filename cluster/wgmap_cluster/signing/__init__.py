@@ -1,5 +1,6 @@
-"""The holder of a tenant's signing key (ADR 33). It runs in ``wgmap``, never in a server.
+"""The signer, a signed tenant's CA (ADR 33). It runs in ``wgmap``, never in a server.
 
-``signer`` decides and ``ledger`` remembers. Neither knows the API, a clock or randomness.
-``directory`` opens their files, and ``shared_gateway`` signs for the peers on a shared gateway.
+``signer`` issues certificates and ``ledger`` is its database. Neither uses the API, a clock or
+randomness. ``directory`` opens their files, and ``shared_gateway`` issues the certificates for the
+peers on a shared gateway.
 """

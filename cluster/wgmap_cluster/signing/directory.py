@@ -1,4 +1,4 @@
-"""The directory with a signing key and its ledger, and the lock by which signers take turns."""
+"""The directory with a signing key and its ledger, and the lock that serialises signers."""
 
 import fcntl
 import sqlite3
@@ -17,7 +17,7 @@ LEDGER = "ledger.sqlite"
 
 
 def create(directory: Path) -> None:
-    """Make the directory, the key and an empty ledger, unless they exist. Raises ConfigError."""
+    """Create the signing directory, its key and an empty ledger if missing. Raises ConfigError."""
     try:
         if (directory / LEDGER).exists() and not (directory / KEY).exists():
             raise ConfigError(f"{directory} has a ledger but no key; restore the file {KEY}")
@@ -31,7 +31,7 @@ def create(directory: Path) -> None:
 
 @contextmanager
 def opened(directory: Path, *, needs_settings: bool = True) -> Iterator[Signer]:
-    """Provide the signer of a directory. Raises WgmapError, also for the ledger's later errors."""
+    """Open a signing directory, and yield its signer. Raises WgmapError, also for SQLite errors."""
     path = directory / LEDGER
     missing = f"{directory} has no signing key with a ledger; restore it, or run wgmap trust init"
     key = keyfile.find(directory / KEY)
@@ -48,8 +48,8 @@ def opened(directory: Path, *, needs_settings: bool = True) -> Iterator[Signer]:
 
 
 @contextmanager
-def turn(directory: Path) -> Iterator[None]:
-    """Keep other signers waiting, from a signature until the servers have answered about it.
+def locked(directory: Path) -> Iterator[None]:
+    """Lock the signing directory, from signing a certificate until the servers have answered.
 
     So certificates arrive in the order of their serials, and a refused change can be undone. The
     kernel releases the lock of a process that is killed.

@@ -1,4 +1,4 @@
-"""The signer's memory, in SQLite: its settings, its peers, and every certificate that is valid.
+"""The ledger, the signer's CA database in SQLite: settings, peers and all valid certificates.
 
 A certificate stays here until the floor passes it, even if its peer is gone or a server refused it,
 because a server may have kept it. All queries for one signature use an index.
@@ -44,7 +44,7 @@ FROM claims JOIN certificates USING (serial) LEFT JOIN peers USING (serial) WHER
 
 
 class Settings(Struct, frozen=True):
-    """The tenant as of ``wgmap trust init``."""
+    """The tenant's settings, as ``wgmap trust init`` has recorded them."""
 
     tenant: str
     overlay: tuple[bytes, ...]
@@ -55,7 +55,7 @@ class Settings(Struct, frozen=True):
 
 
 class Entry(Struct, frozen=True):
-    """A peer as the operator wants it, with its newest certificate."""
+    """A peer's record in the ledger: the operator's settings for it, and its newest certificate."""
 
     certificate: Certificate
     number: int = 0  # the serial of its first certificate
@@ -65,17 +65,17 @@ class Entry(Struct, frozen=True):
     delivered: int = 0  # the serial of the last certificate that the servers have accepted
     former_name: str = ""  # until the servers have accepted a new name
     invited_until: float = 0  # Unix time; 0 once its host is known to have joined
-    own_key: bytes = b""  # the last holder that came from a host's proof, not from an invitation
+    own_key: bytes = b""  # the last certified key from a host's proof, not from an invitation
     withdrawn: tuple[str, ...] = ()  # the values taken out of its certificate since ``delivered``
 
     @property
     def name(self) -> str:
-        """The name in its certificate."""
+        """The peer's name, as its certificate has it."""
         return self.certificate.name
 
 
 class Claim(NamedTuple):
-    """A prefix in a valid certificate."""
+    """A prefix that a valid certificate assigns to a peer."""
 
     prefix: bytes
     peer: int
@@ -84,10 +84,10 @@ class Claim(NamedTuple):
 
 
 class Ledger:
-    """One connection to a ledger. All methods raise sqlite3.Error."""
+    """A connection to the signer's SQLite database. All methods raise sqlite3.Error."""
 
     def __init__(self, path: Path | None = None) -> None:
-        """Open or create a file. Without a path, the ledger is in memory."""
+        """Open or create the ledger's database. Without a path, it is in memory."""
         self.database = sqlite3.connect(path or ":memory:", isolation_level=None, timeout=60)
         try:
             is_complete = self._value("SELECT 1 FROM sqlite_master WHERE name = 'endings'")
@@ -102,7 +102,7 @@ class Ledger:
 
     @contextmanager
     def transaction(self) -> Iterator[None]:
-        """Write all changes of the block to the disk, or none. An inner block joins the outer."""
+        """Commit all changes of the block atomically. A nested block joins the outer one."""
         if self.database.in_transaction:
             yield
             return
@@ -126,20 +126,20 @@ class Ledger:
 
     @property
     def serial(self) -> int:
-        """The highest serial so far."""
+        """The highest serial number of any certificate so far."""
         return int(self._variable("serial"))
 
     def raise_serial(self, serial: int) -> None:
-        """Note that a serial is used."""
+        """Record that a certificate's serial number has been used."""
         self._set_variable("serial", max(serial, self.serial))
 
     @property
     def floor(self) -> int:
-        """The lowest serial that is valid."""
+        """The lowest serial number that is valid; older certificates are revoked."""
         return int(self._variable("floor"))
 
     def raise_floor(self, floor: int) -> None:
-        """Forget the certificates below a serial, other than the current ones of peers."""
+        """Raise the lowest valid serial number, and delete older certificates but current ones."""
         if floor <= self.floor:
             return
         self._set_variable("floor", floor)
@@ -152,20 +152,23 @@ class Ledger:
         self.database.execute("DELETE FROM names WHERE peer NOT IN (SELECT peer FROM certificates)")
 
     def last_host_number(self, group: int) -> int:
-        """Return the number that was assigned last in a group's pool, or with 0 in the tenant's."""
+        """Return the host part of the last address assigned from a pool, as a number.
+
+        The pool is that of ``group``, or with 0 the tenant's.
+        """
         return int(self._variable(f"pool {group}"))
 
     def set_last_host_number(self, group: int, number: int) -> None:
-        """Note where the next search of a pool starts."""
+        """Record the host part of a pool's last assigned address, where the next search starts."""
         self._set_variable(f"pool {group}", number)
 
     def find(self, name: str) -> Entry | None:
-        """Return the peer that has a name, or that may still have it at the servers."""
+        """Return the peer with a name, or with that former name while a rename is pending."""
         found = self._entries("name = ?", name) or self._entries("former_name = ?", name)
         return next(iter(found), None)
 
     def entry(self, number: int) -> Entry | None:
-        """Return the peer of a number."""
+        """Return the ledger's record of the peer with this number."""
         return next(iter(self._entries("number = ?", number)), None)
 
     def entries(self) -> list[Entry]:
@@ -199,16 +202,16 @@ class Ledger:
             self.raise_serial(serial)
 
     def remove(self, number: int) -> None:
-        """Remove a peer. Its certificates stay."""
+        """Delete a peer's record. Its certificates stay on record until the floor passes them."""
         self.database.execute("DELETE FROM peers WHERE number = ?", (number,))
 
     def note_ending(self, name: str, serial: int) -> None:
-        """Record that the operator has ended a name, with all its certificates up to a serial."""
+        """Record that a named peer was revoked or deleted, with certificates up to a serial."""
         self.database.execute("REPLACE INTO endings VALUES (?, ?)", (name, serial))
         self.raise_serial(serial)
 
     def ending(self, name: str) -> int:
-        """Return the serial at which a name was ended, or 0."""
+        """Return the serial number at which a name's peer was revoked or deleted, or 0."""
         return int(self._value("SELECT serial FROM endings WHERE name = ?", name))
 
     def peer_of(self, serial: int) -> int:
@@ -221,7 +224,7 @@ class Ledger:
         return int(self._value(query, name, serial))
 
     def claims(self, prefix: bytes) -> list[Claim]:
-        """Return the claims that overlap a prefix: the wider ones, and then those inside it."""
+        """Return the certified prefixes that overlap a prefix: wider ones, then its subnets."""
         wider = [_position(around(prefix[1:], length)) for length in range(prefix[0])]
         marks = ",".join("?" * len(wider))
         inside = _position(prefix), _position(host(last_address(prefix)))
@@ -246,5 +249,5 @@ class Ledger:
 
 
 def _position(prefix: bytes) -> bytes:
-    """Return family, address and length. In this order, a prefix is followed by those inside it."""
+    """Return a prefix's sort key (family, address, length), so that its subnets follow it."""
     return bytes((len(prefix),)) + prefix[1:] + prefix[:1]

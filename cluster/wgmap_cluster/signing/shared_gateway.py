@@ -1,7 +1,7 @@
-"""Signs for a tenant's group and members on a shared gateway.
+"""Issues the certificates for a tenant's group and its members on a shared gateway.
 
-Their keys follow from the gateway's typed public key, as in ``wgmap.protocol.shared_gateways``.
-Afterwards they are ordinary peers of the ledger.
+Their keys derive from the gateway's public key, which the operator enters, as in
+``wgmap.protocol.shared_gateways``. Afterwards they are ordinary peers of the ledger.
 """
 
 from wgmap.errors import ConfigError
@@ -17,7 +17,7 @@ from wgmap_cluster.state.prefixes import Prefixes, is_covered, size
 def sign_managed_peers(
     signer: Signer, gateway_key: PublicKey, pools: Prefixes, throwaway: PrivateKey, now: float
 ) -> list[Signed]:
-    """Sign for the group, and then for its members. Raises WgmapError."""
+    """Issue certificates for a tenant's gateway group and then its members. Raises WgmapError."""
     settings = signer.ledger.settings
     fits = (size(pool) >= MIN_POOL_SIZE and is_covered(pool, settings.overlay) for pool in pools)
     if not pools or not all(fits):

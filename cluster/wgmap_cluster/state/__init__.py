@@ -6,7 +6,7 @@
 ``rules`` lists the rules. They are pure functions, in one file for each resource: ``peers``,
 ``life_cycle`` (of peers), ``groups`` (with devices), ``holding`` (of groups), ``invitations``,
 ``pools``, ``registration`` (mappings), ``tenants``, ``policies``, ``tokens``, ``servers``,
-``signing_keys``, ``gateways``, ``presence``, ``usage``, ``cluster``, ``restore`` and ``audit``.
+``cluster_keys``, ``gateways``, ``presence``, ``usage``, ``cluster``, ``restore`` and ``audit``.
 
 ``suspension``, ``placements``, ``signed_tenants`` and ``quota`` then check the rows that any rule
 returns, and ``events`` derives the events from them.

@@ -1,8 +1,8 @@
 """The audit trail: numbered rows that record operators' actions and cloned hosts.
 
-Each tenant has one *account* of rows for each ``Author``, and no account can remove a row of
-another before that is KEPT_S old. A full account loses its own oldest rows, except a tenant's:
-the tenant could so erase what it did, and is refused instead.
+Each tenant has one *account*, a quota of rows, for each ``Author``. No account can evict a row of
+another before that is KEPT_S old. A full account evicts its own oldest rows, except that of the
+tenant's own actions: the tenant could so erase what it did, and its commands are refused instead.
 """
 
 from collections import Counter
@@ -25,8 +25,8 @@ RESERVE_DIVISOR = 10  # Ephemeral hosts leave a tenth of the share to their tena
 MAX_CLONE_ROWS = 1000  # of one tenant
 MAX_DETAIL = 400  # characters, as in the journal; a peer's prefixes and tags could take 7 KB
 CONTINUED = "continued"  # the action of the rows that have the rest of a longer detail
-# A tenant can always shut out a stolen host. Each of these actions ends something that a tenant
-# with a full account cannot make again, so their number is limited too.
+# A tenant can always revoke a compromised host. Each of these actions removes something that a
+# tenant with a full account cannot create again, so their number is limited too.
 NEVER_REFUSED = frozenset({"revoke", "suspend", "delete", "withdraw invitation"})
 CLONED = "cloned"  # the action recorded when an agent reports that two hosts have its keys
 # A clone is shown for this long after its report. A clone that remains is detected at each renewal
@@ -39,10 +39,10 @@ Entry: TypeAlias = tuple[str, str, str] | tuple[str, str, str, int | None]
 def record(
     state: State, origin: Origin, *entries: Entry, cluster: Cluster | None = None
 ) -> Iterator[Row]:
-    """Yield the audit rows of the entries, tombstones for old rows, and the updated cluster row.
+    """Yield the rows that add entries to the audit trail, and evict its oldest rows if necessary.
 
-    A command that changes the cluster row itself passes its version as ``cluster``. Raises
-    RefusedError if a tenant has used up its share.
+    The last row is the cluster's, with the new audit counter. A command that changes that row too
+    passes its own copy as ``cluster``. Raises RefusedError if a tenant's audit quota is used up.
     """
     cluster = cluster or state.cluster
     last = cluster.last_audit
@@ -64,7 +64,7 @@ def record(
 
 
 def _rows(state: State, clock: float, origin: Origin, entry: Entry) -> Iterator[Audit]:
-    """Yield an entry's rows. If a long detail were cut off, padding could hide any change."""
+    """Yield an audit entry's rows. A long detail is split: truncation could hide a change."""
     row = Audit(0, clock, origin.wall, origin.server, origin.operator, *entry)
     row = replace(row, address=origin.address, author=origin.author)
     if row.tenant is not None:
@@ -80,13 +80,13 @@ def _is_old(state: State, number: int) -> bool:
 
 
 def _expired(state: State, numbers: Collection[int], capacity: int, added: int) -> Iterator[int]:
-    """Yield the old rows beyond a capacity: two for each new row, so the table shrinks."""
+    """Yield old audit rows to evict beyond a capacity: two per new row, so the table shrinks."""
     excess = max(0, len(numbers) + added - capacity)
     return takewhile(lambda number: _is_old(state, number), islice(numbers, min(excess, 2 * added)))
 
 
 def _surplus(state: State, author: Author, tenant: int | None, added: int) -> Iterator[int]:
-    """Yield the oldest rows of an account, as far as the new ones need their room."""
+    """Yield the oldest audit rows of one author and tenant, to evict so that new ones fit."""
     numbers = state.audit_accounts.get((author, tenant), ())
     capacity = MAX_CLONE_ROWS if author is Author.CLONE else MAX_ROWS
     return islice(numbers, max(0, len(numbers) + added - capacity))
@@ -97,7 +97,10 @@ def _share(tenant: Tenant) -> int:
 
 
 def check_reserve(state: State, number: int) -> None:
-    """Raise RefusedError if one more host, and the deletion of all, would touch the reserve."""
+    """Raise RefusedError if a tenant's audit quota is too full for one more ephemeral host.
+
+    There must be room to record the join and every peer's deletion, plus a reserve for operators.
+    """
     tenant = state.tenant(number)
     if tenant is not None and number:
         deletions = state.peer_counts[number] + 1
@@ -105,7 +108,7 @@ def check_reserve(state: State, number: int) -> None:
 
 
 def _check_share(state: State, tenant: Tenant, added: int) -> None:
-    """Raise RefusedError unless a tenant may add this many rows."""
+    """Raise RefusedError if this many more audit rows would exceed a tenant's quota."""
 
     def counts(number: int) -> bool:
         return number >= tenant.first_audit and not _is_old(state, number)
@@ -122,7 +125,7 @@ def _check_share(state: State, tenant: Tenant, added: int) -> None:
 
 
 def note(state: State, command: Note) -> Applied:
-    """Record an event that changes no other row."""
+    """Add an audit row for an action that changes no other row, such as a backup."""
     entry = command.action, command.subject, command.detail, command.tenant
     author = Author.CLONE if command.action == CLONED else command.origin.author
     return Applied(tuple(record(state, replace(command.origin, author=author), entry)))
@@ -131,7 +134,7 @@ def note(state: State, command: Note) -> Applied:
 def clones(
     state: State, within_s: float = CLONE_SHOWN_S, tenant: int | None = None
 ) -> dict[tuple[int, str], str]:
-    """Return the recently reported clones: by tenant and name, a description of the two hosts."""
+    """Return the peers whose keys two hosts recently used, by tenant and name, with details."""
     if tenant is None:
         numbers = state.audit_authors.get(Author.CLONE, ())
     else:

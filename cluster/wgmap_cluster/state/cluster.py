@@ -1,4 +1,4 @@
-"""The rule that creates a cluster from an empty state."""
+"""Handles the ``Bootstrap`` command, which creates a cluster from an empty state."""
 
 from wgmap_cluster.state import commands
 from wgmap_cluster.state.audit import record

@@ -1,4 +1,4 @@
-"""The format of an entry of the log: the rows of some commands, and the base of their decision.
+"""The format of a log entry: the rows of some commands, and the log index they are based on.
 
 An entry is one byte, which is the first version that reads its rows, and a msgpack array
 ``[base, decider, [rows of a command, ...]]``. The *base* is the index of the last entry that the
@@ -18,7 +18,7 @@ _DECODER = msgspec.msgpack.Decoder(tuple[Long, str, list[list[Row]]])
 
 
 class Entry(NamedTuple):
-    """A decoded entry. Its rows are in the order in which they must be written."""
+    """A decoded log entry. Its rows are in the order in which they must be written."""
 
     version: int
     base: int

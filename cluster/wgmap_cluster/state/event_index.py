@@ -1,4 +1,7 @@
-"""The index of the events by their places in the feeds. Rows may arrive in any order."""
+"""The index of events by their positions in the cluster's and the tenants' event feeds.
+
+Rows may arrive in any order.
+"""
 
 from typing import NamedTuple
 
@@ -6,7 +9,7 @@ from wgmap_cluster.state.rows import Event
 
 
 class FeedHeads(NamedTuple):
-    """The ends of the cluster's feed and of one tenant's. Removing a row never moves them back."""
+    """The newest positions in the cluster's and one tenant's event feed, for a rollback."""
 
     last_number: int
     tenant: int | None
@@ -22,7 +25,7 @@ class EventIndex:
         self._newest: dict[int | None, Event] = {}  # by tenant
 
     def replace(self, old: Event | None, new: Event | None) -> None:
-        """Record that a row was added or removed."""
+        """Update the index for an event row that was added or removed."""
         if old is not None and old.tenant is not None:
             del self.by_serial[old.feed, old.serial]
             if self._newest.get(old.tenant) is old:
@@ -36,11 +39,11 @@ class EventIndex:
                 self._newest[new.tenant] = new
 
     def heads(self, tenant: int | None) -> FeedHeads:
-        """Return the values that ``restore`` needs after a write of an event was undone."""
+        """Return the feeds' newest positions, which ``restore`` needs to roll an event back."""
         return FeedHeads(self.last_number, tenant, self._newest.get(tenant))
 
     def restore(self, heads: FeedHeads) -> None:
-        """Move the ends of the feeds back."""
+        """Reset the newest positions of the event feeds, after an event was rolled back."""
         self.last_number = heads.last_number
         if heads.newest is None:
             self._newest.pop(heads.tenant, None)
@@ -53,7 +56,7 @@ class EventIndex:
         return event if event is not None and event.serial >= event.first_serial else None
 
     def of_tenant(self, tenant: int, serial: int) -> Event | None:
-        """Return an event if its tenant's feed has it. The cluster's feed may have it longer."""
+        """Return a tenant's event by its serial number, unless the tenant's feed has dropped it."""
         newest = self.newest(tenant)
         if newest is None or serial < newest.first_serial:
             return None

@@ -75,7 +75,7 @@ class _Change(NamedTuple):
 
 
 def store(transaction: Transaction, command: commands.Command, rows: Sequence[Row]) -> None:
-    """Add the events of a command to the transaction that has its rows."""
+    """Derive the events of a command, such as a peer's enrolment, and add them to a transaction."""
     state = transaction.state
     for change in _changes(state, command, rows):
         previous = None if change.tenant is None else state.event_index.newest(change.tenant)
@@ -86,7 +86,7 @@ def store(transaction: Transaction, command: commands.Command, rows: Sequence[Ro
 
 
 def _next_event(state: State, change: _Change, previous: Event | None) -> Event:
-    """Give a change its places in the feeds, after the ``previous`` event of its tenant."""
+    """Build the event for a change, with the next numbers in the cluster's and tenant's feeds."""
     number = state.event_index.last_number + 1
     if change.tenant is None:
         return Event(number, *change)
@@ -104,15 +104,15 @@ def _capacity(state: State, tenant: int) -> int:
 
 
 def _new_feed_id(state: State, number: int) -> int:
-    """Hash an event's number with a secret, because the number shows how busy the others are."""
-    key = state.last_signing_key()
+    """Return an opaque ID for an event feed; a plain number would leak other tenants' activity."""
+    key = state.last_cluster_key()
     secret = key.secret if key else b""
     digest = blake2b(number.to_bytes(8), digest_size=_FEED_ID_BYTES, key=secret, person=b"feed")
     return int.from_bytes(digest.digest())
 
 
 def _displaced(state: State, event: Event, previous: Event | None) -> Iterator[Event]:
-    """Yield the events that a new one has pushed out of the last feed that had them."""
+    """Yield the old events to delete, because a new one has pushed them out of all event feeds."""
     index = state.event_index
     leaving_number = event.number - MAX_EVENTS
     if previous is not None:

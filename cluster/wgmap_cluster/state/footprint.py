@@ -1,12 +1,12 @@
 """The *footprint* of rows: the memory that they take on a server, for ``quota`` to limit.
 
-The prices are bytes in all processes together, with their indexes, in the worst case. They are
-constants because all servers must decide alike. ``test_quota.py`` compares them with real memory.
+The costs are worst-case bytes in all processes together, with their indexes. They are constants
+because all servers must decide alike. ``test_quota.py`` compares them with real memory.
 
-A peer pays in advance for the rows that are never refused: its registration, proof and report, a
-mapping with the most locators for each prefix, the version floors that these leave, and its
-revocation. So no footprint grows when a host moves or returns, or when a peer is suspended, revoked
-or deleted.
+A peer is charged in advance for the rows that are never refused: its registration, proof and
+report, a mapping with the most locators for each prefix, the version floors that these leave, and
+its revocation. So no footprint grows when a host roams or returns, or when a peer is suspended,
+revoked or deleted.
 """
 
 from dataclasses import dataclass
@@ -29,12 +29,12 @@ POLICY = 12_000_000  # a tenant's decoded rules, and the responder's cache of ve
 COPIES = 3  # of the tables: in the replica, the responder and the admin process
 PROOF = COPIES * (MAX_PROOF_BYTES + 200)  # Its host chooses the size.
 
-PricedRow = Peer | Mapping | Revocation | Invitation | Policy | PolicyPiece
+ChargedRow = Peer | Mapping | Revocation | Invitation | Policy | PolicyPiece
 
 
 @dataclass(slots=True)
 class Footprint:
-    """The sum of one tenant's rows."""
+    """The memory that one tenant's rows are charged for, as a running sum."""
 
     paid_bytes: int = 0
     unpaid_mappings: int = 0  # negative while peers have paid for more mappings than there are
@@ -44,8 +44,8 @@ class Footprint:
         """The footprint in bytes."""
         return self.paid_bytes + MAPPING * max(0, self.unpaid_mappings)
 
-    def count(self, row: PricedRow, delta: int) -> None:
-        """Record that a row was added (``delta`` is 1) or removed (-1)."""
+    def count(self, row: ChargedRow, delta: int) -> None:
+        """Add a row's memory cost to the footprint (``delta`` is 1), or subtract it (-1)."""
         match row:
             case Mapping():
                 self.unpaid_mappings += delta
@@ -86,5 +86,5 @@ def _spec_bytes(spec: PeerSpec) -> int:
 
 
 def _revocation_bytes(prefixes: tuple[bytes, ...]) -> int:
-    """Return the price of a revocation, and of the version floors that stay for as long."""
+    """Return the memory cost of a revocation, and of the Map-Versions kept for its prefixes."""
     return REVOCATION + (LISTED_PREFIX + VERSION_FLOOR) * len(prefixes)

@@ -6,16 +6,16 @@ from wgmap_cluster.state.rows import Tenant, Token
 
 
 class GatewayIndex:
-    """The rows that refer to each gateway, by its name."""
+    """The tenants and tokens that refer to each shared gateway, by the gateway's name."""
 
     def __init__(self) -> None:
-        """Start without any row."""
+        """Create an empty index."""
         self.slots = defaultdict[str, dict[int, int]](dict)  # the numbers of tenants, by slot
         self.chosen_by = defaultdict[str, set[int]](set)  # tenants, which need not be placed yet
         self.tokens = defaultdict[str, set[str]](set)
 
     def replace(self, old: Tenant | Token | None, new: Tenant | Token | None) -> None:
-        """Record that a row has replaced another. Either may be None."""
+        """Update the index for a row that replaces another. Either may be None."""
         if isinstance(old, Tenant):
             self.chosen_by[old.gateway].discard(old.number)
             if old.placement:

@@ -1,4 +1,4 @@
-"""Rules for shared gateways: pairs of machines, their seats, and the arrival and end of tenants.
+"""Rules for shared gateways: the pairs of machines, and the placement and removal of tenants.
 
 ``wgmap.protocol.shared_gateways`` has the terms, and ``placements`` the rules for a placed tenant.
 """
@@ -34,11 +34,11 @@ from wgmap_cluster.state.state import State
 from wgmap_cluster.state.tenants import require_tenant
 
 MAX_GATEWAYS = 64
-RENEWAL_S = 1.5 * REPORT_INTERVAL_S  # Of a machine's equal reports, every second enters the log.
+RENEWAL_S = 1.5 * REPORT_INTERVAL_S  # Every second unchanged report of a machine enters the log.
 
 
 def add_gateway(state: State, command: commands.AddGateway) -> Applied:
-    """Add a gateway. Its address and key never change, because all devices' files have them."""
+    """Add a shared gateway. Its address and key are fixed, because all devices store them."""
     new = command.gateway
     if old := state.gateways.get(new.name):
         if (old.address, old.public_key) != (new.address, new.public_key):
@@ -68,7 +68,7 @@ def _check_address(state: State, address: bytes) -> None:
 
 
 def set_gateway(state: State, command: commands.SetGateway) -> Applied:
-    """Change a gateway's limit. Tenants beyond a lower one stay."""
+    """Change a shared gateway's maximum of tenants. Tenants beyond a lowered limit stay."""
     old = placements.require_gateway(state, command.name)
     new = replace(old, max_tenants=command.max_tenants)
     if new == old:
@@ -95,12 +95,12 @@ def delete_gateway(state: State, command: commands.DeleteGateway) -> Applied:
 
 
 def is_silent(seat: Seat, unix_time: float) -> bool:
-    """Return whether the machine in a seat has stopped reporting."""
+    """Return whether a shared gateway's machine has stopped sending status reports."""
     return unix_time - seat.seen_s >= SILENCE_S
 
 
 def report_seat(state: State, command: commands.ReportSeat) -> Applied:
-    """Store a machine's report, unless it repeats a recent one."""
+    """Store the status report of a shared gateway's machine, unless it repeats a recent one."""
     new = command.seat
     placements.require_gateway(state, new.gateway)
     old = state.seats.get(new.key)
@@ -110,7 +110,7 @@ def report_seat(state: State, command: commands.ReportSeat) -> Applied:
 
 
 def place_tenant(state: State, command: commands.PlaceTenant) -> Applied:
-    """Give a tenant a slot, a group and two members, unless it has them."""
+    """Place a tenant on a shared gateway, with a slot, a group and two members. Idempotent."""
     tenant = require_tenant(state, command.tenant)
     if tenant.placement is not None:
         _check_same_signer(tenant, tenant.placement, command.signed)
@@ -121,7 +121,7 @@ def place_tenant(state: State, command: commands.PlaceTenant) -> Applied:
     is_allowed = tenant.gateway in {ANY_GATEWAY, gateway.name}
     if not is_allowed or gateway.public_key != command.derived_from:
         raise RefusedError(Reason.CHANGED, f"the gateway of tenant {tenant.name}; try again")
-    placements.check_room(state, gateway)
+    placements.check_capacity(state, gateway)
     placements.check_overlay(state, tenant)
     slot = _next_slot(state, gateway)
     added = _managed_peers(state, command, tenant, slot)
@@ -157,7 +157,7 @@ def _check_same_signer(
 
 
 def _next_slot(state: State, gateway: Gateway) -> int:
-    """Search from the last slot on, so that a former tenant's ports rest as long as possible."""
+    """Return a shared gateway's next free slot, round robin, so that UDP ports are reused late."""
     taken = state.slots_of(gateway.name)
     slots = ((gateway.last_slot + step) % SLOTS for step in range(1, SLOTS + 1))
     return next(slot for slot in slots if slot not in taken)
@@ -166,7 +166,7 @@ def _next_slot(state: State, gateway: Gateway) -> int:
 def _managed_peers(
     state: State, command: commands.PlaceTenant, tenant: Tenant, slot: int
 ) -> list[Peer]:
-    """Return the group, and then its members."""
+    """Return the peers to enrol for a tenant on a shared gateway: its group, then the members."""
     gateway = state.gateways[command.gateway]
     pools = placements.free_device_pool(state, tenant)
     group = state.cluster.last_peer + 1
@@ -195,7 +195,10 @@ def _claim_name(state: State, peer: Peer) -> list[Row]:
 
 
 def leave_gateway(state: State, command: commands.LeaveGateway) -> Applied:
-    """Delete the next managed peer of a leaving tenant, or free its slot if none is left."""
+    """Take one step in removing a tenant from a shared gateway.
+
+    Each step deletes one of the tenant's peers that run there, and the last frees its slot.
+    """
     tenant = require_tenant(state, command.tenant)
     if tenant.placement is None or not tenant.placement.leaving:
         return Applied(subjects=0)

@@ -32,7 +32,7 @@ def own_mappings(state: State, peer: Peer) -> dict[Place, Mapping]:
 
 
 def copies_for_group(state: State, group: Peer, model: Mapping) -> Iterator[Mapping]:
-    """Yield the rows that make the mappings of a group's prefixes equal to a member's ``model``."""
+    """Yield the rows that copy a member's mapping ``model`` to each prefix of its group."""
     for prefix in group.spec.prefixes:
         place = group.tenant, prefix
         current = state.mappings.get(place)
@@ -49,7 +49,7 @@ def held_version(state: State, group: Peer) -> int:
 
 
 def hold(state: State, command: commands.Hold) -> Applied:
-    """Give a group's prefixes to a registered member, unless they have changed hands meanwhile."""
+    """Make a registered member the holder of its group, unless the holder changed meanwhile."""
     member = state.peers.get(command.member)
     group = state.group_of(member) if member else None
     if member is None or group is None or group.number != command.group:

@@ -15,7 +15,7 @@ class InvitationIndex:
     """
 
     def __init__(self) -> None:
-        """Start without any invitation."""
+        """Create an empty index of invitations."""
         self.keys = Counter[int]()  # by tenant
         self.open_keys = Counter[int]()  # by tenant
         self.open_signed = Counter[int]()  # invitations with a certificate, by tenant
@@ -25,7 +25,7 @@ class InvitationIndex:
         self._open_by_target: dict[object, set[str]] = {}
 
     def update(self, row: Invitation, delta: int) -> None:
-        """Record that a row was added (``delta`` is 1) or removed (-1)."""
+        """Update the index for an invitation that was added (``delta`` is 1) or removed (-1)."""
         change = SortedList.add if delta > 0 else SortedList.remove
         change(self._by_tenant, (row.tenant, not row.is_closed, row.expires, row.id))
         self.keys[row.tenant] += delta * len(row.keys)
@@ -50,13 +50,16 @@ class InvitationIndex:
         return (key[-1] for key in self._by_tenant.irange((tenant,), (tenant + 1,)))
 
     def closed(self, tenant: int | None = None) -> Iterator[str]:
-        """Yield the closed invitations of one tenant or of all, in the order of their expiry."""
+        """Yield a tenant's or all used, withdrawn or expired invitations, in order of expiry."""
         if tenant is None:
             return (key[-1] for key in self._closed)
         return (key[-1] for key in self._by_tenant.irange((tenant,), (tenant, True)))
 
     def open_for(self, tenant: int | None, name: str, peer: int = 0) -> list[str]:
-        """Return the open invitations for a name or a peer. A server has no tenant."""
+        """Return the IDs of the open invitations for a name or a peer.
+
+        ``tenant`` is None for the invitations of map servers.
+        """
         found = (self._open_by_target.get(target, ()) for target in _targets(tenant, name, peer))
         return sorted(set[str]().union(*found))
 

@@ -39,7 +39,11 @@ def revoke(state: State, command: commands.Revoke) -> Applied:
 
 
 def set_suspended(state: State, command: commands.SetSuspended) -> Applied:
-    """Suspend a peer, or resume it under a new ID. The cluster's operators also lock it."""
+    """Suspend a peer, or resume it under a new ID, because agents have seen the old one revoked.
+
+    A suspension by the cluster's operators also *locks* the peer: its tenant cannot change or
+    resume it.
+    """
     peer = _find(state, command.name, command.tenant)
     if peer.revoked:
         raise RefusedError(Reason.REVOKED, f"{peer.name}; invite its host again")
@@ -70,10 +74,10 @@ def delete_peer(state: State, command: commands.DeletePeer) -> Applied:
 
 
 def is_abandoned(state: State, peer: Peer, clock: float, since: float = 0.0) -> bool:
-    """Return whether a peer is ephemeral, and its host has been gone for long enough.
+    """Return whether an ephemeral peer has been gone for long enough to be deleted.
 
     That is EPHEMERAL_GRACE_S after its last registration, and MIN_LISTENING_S after ``since``, from
-    which the leader has listened without a gap. Both arguments are times of the replicated clock.
+    which on the leader could have heard from it. Both arguments are times of the replicated clock.
     """
     if not (peer.spec.ephemeral and state.is_active(peer)):
         return False
@@ -85,7 +89,7 @@ def is_abandoned(state: State, peer: Peer, clock: float, since: float = 0.0) -> 
 
 
 def _end(state: State, peer: Peer, new: Row, cause: Cause, origin: Origin) -> Applied:
-    """Cut a peer off, and replace its row by ``new``."""
+    """Return the rows that suspend, revoke or delete a peer, and make all agents drop it."""
     rows, cluster = cut_off(state, peer, cause)
     rows.append(new)
     if cause is not Cause.SUSPENDED:

@@ -1,7 +1,7 @@
-"""Rules that hold for a tenant on a shared gateway: its settings, and its three managed peers.
+"""Checks for a tenant on a shared gateway: of its settings, and of its three *managed* peers.
 
-The group and its two members are ordinary peers, but they run on the operator's machines. Like a
-lock, ``check_rows`` judges the rows that a command would change, and not the command's type.
+Those are the gateway's group and its two members: ordinary peers that run on the operator's
+machines. ``check_rows`` protects them by checking the rows that any command would change.
 """
 
 from collections.abc import Collection
@@ -47,14 +47,14 @@ def require_gateway(state: State, name: str) -> Gateway:
     return gateway
 
 
-def has_room(state: State, gateway: Gateway) -> bool:
-    """Return whether a gateway takes another tenant."""
+def has_capacity(state: State, gateway: Gateway) -> bool:
+    """Return whether a shared gateway has capacity for another tenant."""
     return len(state.slots_of(gateway.name)) < gateway.max_tenants
 
 
-def check_room(state: State, gateway: Gateway) -> None:
-    """Raise RefusedError if a gateway is full. A tenant may read this, so it has no numbers."""
-    if not has_room(state, gateway):
+def check_capacity(state: State, gateway: Gateway) -> None:
+    """Raise RefusedError if a shared gateway is full, without counts that a tenant could see."""
+    if not has_capacity(state, gateway):
         advice = "the cluster's operator must add another, or raise its --max-tenants"
         raise RefusedError(Reason.LIMIT, f"gateway {gateway.name} is full; {advice}")
 
@@ -65,7 +65,7 @@ def can_be_placed(state: State, tenant: Tenant) -> bool:
 
 
 def next_gateway(state: State, tenant: Tenant) -> Gateway | None:
-    """Return the gateway on which a tenant would be placed now. It may be full."""
+    """Return the shared gateway on which a tenant would be placed now. It may be full."""
     if not can_be_placed(state, tenant):
         return None
     if tenant.gateway != ANY_GATEWAY:
@@ -74,13 +74,13 @@ def next_gateway(state: State, tenant: Tenant) -> Gateway | None:
     def rank(gateway: Gateway) -> tuple[bool, bool, int, str]:
         is_set_up = any(state.seats_of(gateway.name).values())
         tenants = len(state.slots_of(gateway.name))
-        return not has_room(state, gateway), not is_set_up, tenants, gateway.name
+        return not has_capacity(state, gateway), not is_set_up, tenants, gateway.name
 
     return min(state.gateways.values(), key=rank)
 
 
 def check_overlay(state: State, tenant: Tenant) -> None:
-    """Raise RefusedError if a tenant's overlay has addresses that the machines need."""
+    """Raise RefusedError if a tenant's overlay overlaps the shared gateway's internal addresses."""
     for prefix in tenant.overlay or state.cluster.overlay:
         if overlaps(prefix, LINKS):
             detail = f"the overlay {text(prefix)} overlaps {LINK_NETWORK}"
@@ -88,7 +88,7 @@ def check_overlay(state: State, tenant: Tenant) -> None:
 
 
 def free_device_pool(state: State, tenant: Tenant) -> Prefixes:
-    """Return the networks for a tenant's devices. Raises RefusedError unless they are unused."""
+    """Return the address pool for a tenant's devices. Raises RefusedError unless it is unused."""
     overlay = tenant.overlay or state.cluster.overlay
     pools = tenant.device_pool or default_pool(overlay)
     advice = f"choose one with wgmap tenant set {tenant.name} --device-pool"
@@ -113,7 +113,7 @@ def free_device_pool(state: State, tenant: Tenant) -> Prefixes:
 
 
 def member_addresses(pools: Prefixes, seat: int) -> Prefixes:
-    """Return the addresses of a seat's member. The members have the last ones of each pool."""
+    """Return the overlay addresses of a shared gateway's member, from the end of each pool."""
     return tuple(nth_host(pool, size(pool) - 2 - len(SEATS) + seat) for pool in pools)
 
 
@@ -126,14 +126,14 @@ def default_pool(overlay: Prefixes) -> Prefixes:
 
 
 def apply_settings(state: State, old: Tenant, new: Tenant) -> list[Row]:
-    """Return a tenant's changed row, and its group's if that follows. Raises RefusedError."""
+    """Apply a tenant's shared gateway settings to its row and its group. Raises RefusedError."""
     placement = new.placement
     is_named = new.gateway not in {ANY_GATEWAY, NO_GATEWAY}
     stays = placement is not None and new.gateway in {ANY_GATEWAY, placement.gateway}
     if is_named or stays:
         check_overlay(state, new)
     if is_named and not stays and new.gateway != old.gateway:
-        check_room(state, require_gateway(state, new.gateway))
+        check_capacity(state, require_gateway(state, new.gateway))
     has_new_pool = bool(new.device_pool) and new.device_pool != old.device_pool
     if placement is None:
         if has_new_pool:
@@ -155,7 +155,7 @@ def apply_settings(state: State, old: Tenant, new: Tenant) -> list[Row]:
 
 
 def check_rows(state: State, rows: Collection[Row], *, by_tenant: bool) -> None:
-    """Raise RefusedError if rows change or replace a managed peer, or add a member to its group.
+    """Raise RefusedError if rows change or replace a shared gateway's peer, or add a member there.
 
     The cluster's operators may still suspend, tag and describe these peers, and set their prefixes.
     The tenant may only renew their certificates.
@@ -175,7 +175,7 @@ def check_rows(state: State, rows: Collection[Row], *, by_tenant: bool) -> None:
 
 
 def is_leaving(state: State, tenant: int) -> bool:
-    """Return whether a tenant's managed peers are yet to be deleted."""
+    """Return whether a tenant is being removed from its shared gateway."""
     placement = state.placement(tenant)
     return placement is not None and placement.leaving
 
@@ -186,7 +186,7 @@ def _fixed_for_tenant(peer: Peer) -> object:
 
 
 def _fixed_for_operator(peer: Peer) -> object:
-    without_sites = with_sites(peer.spec, ())  # A wider pool may take them in.
+    without_sites = with_sites(peer.spec, ())  # A wider pool may absorb the sites.
     spec = replace(without_sites, prefixes=(), tags=(), description="", certificate=b"")
     return peer.name, peer.tenant, peer.control_key, peer.revoked, spec, bool(peer.spec.certificate)
 

@@ -1,7 +1,7 @@
-"""Rules for the policies of tenants. ``wgmap_cluster.policy`` gives their bytes a meaning.
+"""Rules that store the tenants' policies (ACLs). ``wgmap_cluster.policy`` interprets the bytes.
 
-A policy is larger than a command, so it is uploaded in pieces, which have no effect. One last
-command switches the tenant to them. A tenant keeps the pieces of its policy, and those of the
+A policy is larger than a command, so it is uploaded in chunks (``PolicyPiece``), which have no
+effect. One last command activates them. A tenant keeps the chunks of its policy, and those of the
 latest upload.
 """
 
@@ -23,20 +23,20 @@ def etag(policy: Policy | None) -> int:
 
 
 def content(state: State, tenant: int, digest: bytes) -> bytes:
-    """Return the joined pieces of a policy or an upload."""
-    return b"".join(row.data for row in state.pieces_of(tenant) if row.digest == digest)
+    """Return the bytes of a policy or an upload, reassembled from its chunks."""
+    return b"".join(row.data for row in state.policy_chunks_of(tenant) if row.digest == digest)
 
 
-def put_piece(state: State, command: commands.PutPolicyPiece) -> Applied:
-    """Store a piece of an upload, and discard any other upload of its tenant."""
-    piece = command.piece
-    require_tenant(state, piece.tenant)
-    current = state.policies.get(piece.tenant)
-    is_in_force = current is not None and current.digest == piece.digest
-    if is_in_force or piece in state.pieces_of(piece.tenant):
+def put_chunk(state: State, command: commands.PutPolicyPiece) -> Applied:
+    """Store one chunk of a policy upload, and discard any other upload of its tenant."""
+    chunk = command.piece
+    require_tenant(state, chunk.tenant)
+    current = state.policies.get(chunk.tenant)
+    is_in_force = current is not None and current.digest == chunk.digest
+    if is_in_force or chunk in state.policy_chunks_of(chunk.tenant):
         return Applied(subjects=0)
-    kept = {piece.digest, current.digest if current else b""}
-    return Applied((*_discard_pieces(state, piece.tenant, kept), piece))
+    kept = {chunk.digest, current.digest if current else b""}
+    return Applied((*_discard_chunks(state, chunk.tenant, kept), chunk))
 
 
 def set_policy(state: State, command: commands.SetPolicy) -> Applied:
@@ -59,8 +59,8 @@ def set_policy(state: State, command: commands.SetPolicy) -> Applied:
         raise RefusedError(Reason.CHANGED, "another policy was uploaded at the same time; retry")
     action = "apply policy" if command.digest else "remove policy"
     audit_rows = record(state, origin, (action, tenant.name, command.summary, number))
-    return Applied((row, *_discard_pieces(state, number, {command.digest}), *audit_rows))
+    return Applied((row, *_discard_chunks(state, number, {command.digest}), *audit_rows))
 
 
-def _discard_pieces(state: State, tenant: int, kept: set[bytes]) -> list[Row]:
-    return [tombstone(row) for row in state.pieces_of(tenant) if row.digest not in kept]
+def _discard_chunks(state: State, tenant: int, kept: set[bytes]) -> list[Row]:
+    return [tombstone(row) for row in state.policy_chunks_of(tenant) if row.digest not in kept]

@@ -1,4 +1,4 @@
-"""The addresses that joining hosts and new devices get.
+"""Address pools, from which joining hosts and new devices get their overlay addresses.
 
 The ranges of each family form one sequence, whose addresses are numbered from 1. A host gets the
 address of the same *host number* in each family, so the smaller family limits the pool.
@@ -12,14 +12,14 @@ from wgmap_cluster.state.prefixes import Prefixes, count_from, nth_host, overlap
 from wgmap_cluster.state.rows import Allocation, Place
 from wgmap_cluster.state.state import State
 
-STEPS_PER_PIECE = 64  # of a search, between two of its pauses
+STEPS_PER_SLICE = 64  # of a search, between two of its pauses
 MAX_HOSTS = 1 << 53  # so that JSON and the rows hold every host number exactly
 Result = TypeVar("Result")
-Search: TypeAlias = Generator[None, None, Result]  # It pauses after each bounded piece of work.
+Search: TypeAlias = Generator[None, None, Result]  # It yields after each time slice.
 
 
 class Pool(NamedTuple):
-    """The ranges of a tenant, by family. The family with the fewest addresses comes first."""
+    """A tenant's address ranges, by IP family. The family with the fewest addresses comes first."""
 
     families: tuple[Prefixes, ...]
 
@@ -34,11 +34,11 @@ class Pool(NamedTuple):
 
     @property
     def capacity(self) -> int:
-        """The number of hosts that fit."""
+        """The number of hosts for which the pool has addresses."""
         return min(_capacity(self.families[0]), MAX_HOSTS) if self.families else 0
 
     def count_used(self, prefixes: Prefixes) -> int:
-        """Return by how many hosts a peer with these prefixes reduces the capacity."""
+        """Return how many of the pool's host addresses a peer with these prefixes uses up."""
         ranges = self.families[0] if self.families else ()
         return sum(
             min(size(prefix), _usable(pool_range))
@@ -49,21 +49,21 @@ class Pool(NamedTuple):
 
 
 class Numbering(NamedTuple):
-    """The host numbers of a pool. A proposer calls ``search``, and the rule then calls ``take``."""
+    """The address allocator of a pool: ``search`` finds a free address, and ``take`` claims it."""
 
     pool: Pool
     last: int  # the number that was assigned last
     count_taken: Callable[[bytes], int]  # how many addresses are taken, from the given one on
 
     def search(self) -> Search[int]:
-        """Return a host number that is free in each family, or 0.
+        """Return a position in the address pool that is free in each IP family, or 0 if none is.
 
-        The search starts after the last number, so a freed address is reused only after all others.
+        It starts after the last one assigned, so a freed address is reused only after all others.
         """
         capacity = self.pool.capacity
         skipped = 0
         while True:
-            for _ in range(STEPS_PER_PIECE):
+            for _ in range(STEPS_PER_SLICE):
                 if skipped >= capacity:
                     return 0
                 number = (self.last + skipped) % capacity + 1
@@ -74,10 +74,10 @@ class Numbering(NamedTuple):
             yield
 
     def take(self, found: int, if_full: str) -> tuple[Prefixes, int]:
-        """Return a free address of each family, and their host number. Raises RefusedError.
+        """Return a free address of each IP family, and their position in the pool.
 
-        Proposers that search at the same time find the same number. Those that lose it get the one
-        after the last, if that is free, so hosts that join together seldom need a second attempt.
+        The position is ``found``, from an earlier ``search``. If a concurrent join has taken it,
+        the one after the last assigned position is tried. Raises RefusedError if neither is free.
         """
         for number in (found, self.last + 1):
             if 0 < number <= self.pool.capacity and not self._count_taken_numbers(number):
@@ -91,19 +91,19 @@ class Numbering(NamedTuple):
 
 
 def pool_of(state: State, tenant: int) -> Pool:
-    """Return a tenant's pool: its own, or else the default."""
+    """Return a tenant's address pool: the configured one, or else the default from its overlay."""
     row = state.tenant(tenant)
     ranges = row.pool if row else ()
     return Pool.of(ranges or default_ranges(state.overlay(tenant)))
 
 
 def default_ranges(overlay: Prefixes) -> Prefixes:
-    """Return the first prefix of each family. Further ones are usually networks behind routers."""
+    """Return the default pool: the overlay's first prefix of each family. Others are often LANs."""
     return tuple({len(prefix): prefix for prefix in reversed(overlay)}.values())
 
 
 def host_numbering(state: State, tenant: int) -> Numbering:
-    """Return the numbering of the hosts that join a tenant."""
+    """Return the address allocator for the hosts that join a tenant."""
     return Numbering(
         pool_of(state, tenant),
         state.allocations.get(tenant, Allocation(tenant, 0)).last,
@@ -121,7 +121,7 @@ def _capacity(ranges: Prefixes) -> int:
 
 
 def _locate(ranges: Prefixes, number: int) -> tuple[bytes, int]:
-    """Return the address of a host number, and how many its range has from there on."""
+    """Return the pool's Nth address, and how many addresses its range has from there on."""
     for pool_range in ranges:
         if number <= _usable(pool_range):
             return nth_host(pool_range, number), _usable(pool_range) + 1 - number
@@ -130,6 +130,6 @@ def _locate(ranges: Prefixes, number: int) -> tuple[bytes, int]:
 
 
 def _count_taken(state: State, host: Place) -> int:
-    """Count the addresses from this one to the end of its enrolled prefix; 0 if it is free."""
+    """Count the addresses from a given one to the end of its enrolled prefix; 0 if it is free."""
     (_, enrolled), owner = state.owner(host)
     return count_from(host[1], enrolled) if owner else 0

@@ -1,4 +1,4 @@
-"""The indexes of ``State`` that find the prefixes around a prefix, and those inside it.
+"""The indexes of ``State`` that find a prefix's covering and more-specific prefixes.
 
 Neither takes longer because a tenant has many prefixes, or prefixes of many lengths.
 """
@@ -16,13 +16,13 @@ FAMILY_BY_SIZE = {4: AF_INET, 16: AF_INET6}
 
 
 class Networks:
-    """The prefixes of a table that are wider than a host, in a trie for each tenant and family.
+    """A table's prefixes that are shorter than /32 or /128, in a trie per tenant and family.
 
     Nearly all prefixes are hosts, which the table itself finds by an exact match.
     """
 
     def __init__(self) -> None:
-        """Start without any prefix."""
+        """Create an empty index of networks."""
         self._tries: dict[tuple[int, int], pytricia.PyTricia] = {}
 
     def update(self, place: Place, delta: int) -> None:
@@ -41,7 +41,7 @@ class Networks:
             trie.delete((address, prefix[0]))
 
     def covering(self, place: Place) -> Iterator[Place]:
-        """Yield the prefix itself, and then the table's networks around it, the longest first."""
+        """Yield the prefix itself, and then the table's networks that cover it, longest first."""
         yield place
         tenant, prefix = place
         address = prefix[1:]
@@ -51,7 +51,7 @@ class Networks:
 
 
 def sort_key(prefix: bytes) -> bytes:
-    """Return the address and then the length: a network directly precedes the prefixes in it."""
+    """Return a prefix's sort key, address then length, so that its subnets directly follow it."""
     return prefix[1:] + prefix[:1]
 
 
@@ -61,5 +61,5 @@ def prefix_of(key: bytes) -> bytes:
 
 
 def upper_bound(prefix: bytes) -> bytes:
-    """Return a value between the sort keys of the prefixes inside ``prefix``, and later ones."""
+    """Return a sort key above those of all subnets of ``prefix``, and below all later ones."""
     return last_address(prefix) + AFTER_ALL_LENGTHS

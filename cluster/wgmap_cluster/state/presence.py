@@ -1,4 +1,4 @@
-"""The rule that records hosts and devices as online or offline. ``replica.presence`` decides."""
+"""Stores which hosts and devices are online or offline, as ``replica.presence`` detects it."""
 
 from wgmap_cluster.state import commands
 from wgmap_cluster.state.commands import Applied
@@ -7,7 +7,7 @@ from wgmap_cluster.state.state import State
 
 
 def set_presence(state: State, command: commands.SetPresence) -> Applied:
-    """Store the rows that change a peer's presence, so that a repetition has no effect."""
+    """Record that peers have come online or gone offline. A repetition has no effect."""
     rows = {row.peer: row for row in command.rows if _is_change(state, row)}
     return Applied(tuple(rows.values()), len(rows))
 

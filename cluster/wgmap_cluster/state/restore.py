@@ -1,6 +1,6 @@
-"""Rules for restoring a backup, piece by piece, into an empty cluster.
+"""Rules for restoring a backup, chunk by chunk, into an empty cluster.
 
-During a restore agents cannot register, and operators can only remove servers. Pieces are
+During a restore agents cannot register, and operators can only remove servers. Chunks are
 numbered and take effect once, so an interrupted restore continues where it stopped. The cluster's
 ID, servers and clock are not restored: the result is a new cluster. It continues the backup's chain
 of keys in place of its own, so that hosts recognise it.
@@ -57,7 +57,7 @@ RESTORED_FIELDS = (
 
 
 def begin(state: State, command: commands.RestoreBegin) -> Applied:
-    """Begin a restore. If it is under way, the result counts the pieces already applied."""
+    """Begin to restore a backup. If that is under way, return the count of applied chunks."""
     cluster = state.cluster
     if cluster.restoring == command.digest:
         return Applied(subjects=cluster.restored)
@@ -75,7 +75,9 @@ def begin(state: State, command: commands.RestoreBegin) -> Applied:
         ("a policy", state.policies),
     ):
         if table:
-            advice = "restore into a new cluster, made with wgmap-server init (docs/backup.md)"
+            advice = (
+                "restore into a new cluster, made with wgmap-server init (docs/operate/backup.md)"
+            )
             raise RefusedError(Reason.NOT_EMPTY, f"it has {label}; {advice}")
     if len(state.audit) > MAX_FRESH_AUDIT:
         raise RefusedError(Reason.NOT_EMPTY, "it has a long audit trail")
@@ -85,12 +87,12 @@ def begin(state: State, command: commands.RestoreBegin) -> Applied:
         detail = f"the backup's control prefix is {backup_prefix}, this cluster's {cluster_prefix}"
         raise RefusedError(Reason.INVALID, detail)
     begun = replace(cluster, restoring=command.digest, restored=0)
-    replaced: list[Row] = [*state.audit.values(), *state.signing_keys.values()]
+    replaced: list[Row] = [*state.audit.values(), *state.cluster_keys.values()]
     return Applied((*map(tombstone, replaced), begun), 0)
 
 
 def rows(state: State, command: commands.RestoreRows) -> Applied:
-    """Apply one piece, unless it has been applied before."""
+    """Apply one chunk of a backup's rows, unless it has been applied before."""
     cluster = state.cluster
     if cluster.restored_from == command.digest:  # A concurrent request has finished the restore.
         return Applied(subjects=command.number)
@@ -98,7 +100,7 @@ def rows(state: State, command: commands.RestoreRows) -> Applied:
     if command.number <= cluster.restored:
         return Applied(subjects=cluster.restored)
     if command.number != cluster.restored + 1:
-        detail = f"piece {command.number} after piece {cluster.restored}"
+        detail = f"chunk {command.number} after chunk {cluster.restored}"
         raise RefusedError(Reason.INVALID, detail)
     cluster = replace(cluster, restored=command.number)
     changed: list[Row] = []
@@ -117,7 +119,7 @@ def end(state: State, command: commands.RestoreEnd) -> Applied:
         return Applied(subjects=command.pieces)
     _check_digest(cluster, command.digest)
     if cluster.restored != command.pieces:
-        detail = f"{cluster.restored} pieces of {command.pieces}"
+        detail = f"{cluster.restored} chunks of {command.pieces}"
         raise RefusedError(Reason.INVALID, detail)
     ended = replace(cluster, restoring=b"", restored=0, restored_from=command.digest)
     entry = "restore", cluster.id.hex(), command.detail
@@ -130,7 +132,7 @@ def _check_digest(cluster: Cluster, digest: bytes) -> None:
 
 
 def _validate_rows(state: State, data: bytes) -> Iterator[Row]:
-    """Yield the rows of a piece; raises RefusedError for a row that no command could create."""
+    """Yield the rows of a backup chunk; raises RefusedError for an invalid row."""
     claimed = set[object]()
     try:
         unpacked = unpack(data)
@@ -143,7 +145,7 @@ def _validate_rows(state: State, data: bytes) -> Iterator[Row]:
             raise RefusedError(Reason.INVALID, f"{type(row).__name__}: {error}") from error
         if isinstance(row, Peer) and not row.revoked:
             groups.check_kind(row)
-            peers.check_conflicts(state, row)
+            peers.check_restorable(state, row)
             peers.claim_in_batch(row, claimed)
         yield row
 

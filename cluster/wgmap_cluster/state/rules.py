@@ -1,6 +1,6 @@
-"""The rule for each command, and the checks that all commands share.
+"""The handler (*rule*) for each command, and the checks that all commands share.
 
-A rule runs before its rows enter the log, and never again. So a release may change any rule.
+A handler runs once, before its rows enter the log, and never on replay. So a release may change it.
 """
 
 from collections.abc import Callable, Mapping
@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 from wgmap_cluster.state import (
     audit,
     cluster,
+    cluster_keys,
     commands,
     gateways,
     holding,
@@ -22,7 +23,6 @@ from wgmap_cluster.state import (
     restore,
     servers,
     signed_tenants,
-    signing_keys,
     sites,
     suspension,
     tenants,
@@ -52,7 +52,7 @@ RULES: Mapping[type, Callable[..., Applied]] = {
     commands.SetEndpoints: servers.set_endpoints,
     commands.SetObserved: servers.set_observed,
     commands.RemoveServer: servers.remove_server,
-    commands.RotateKey: signing_keys.rotate,
+    commands.RotateKey: cluster_keys.rotate,
     commands.SetTenant: tenants.set_tenant,
     commands.SuspendTenant: suspension.suspend_tenant,
     commands.DeleteTenant: tenants.delete_tenant,
@@ -64,7 +64,7 @@ RULES: Mapping[type, Callable[..., Applied]] = {
     commands.LeaveGateway: gateways.leave_gateway,
     commands.CreateToken: tokens.create_token,
     commands.RevokeToken: tokens.revoke_token,
-    commands.PutPolicyPiece: policies.put_piece,
+    commands.PutPolicyPiece: policies.put_chunk,
     commands.SetPolicy: policies.set_policy,
     commands.Enrol: peers.enrol,
     commands.SetPeer: peers.set_peer,

@@ -1,8 +1,8 @@
-"""The searches that a proposer makes on its own copy of the state, so that no rule has to (ADR 28).
+"""Finds the free addresses and numbers that a command needs, before it is proposed (ADR 28).
 
-``complete`` writes their results into the command. A search is a generator that pauses after each
-bounded piece of work. The state may change during a pause, and again before the command is applied,
-so the rule checks each result.
+This keeps slow searches out of the commands' handlers. ``complete`` writes the results into the
+command. A search is a generator over the proposing process's copy of the state, and pauses after
+each time slice. The state may change meanwhile, so the handler checks each result again.
 """
 
 from contextlib import suppress
@@ -21,7 +21,7 @@ from wgmap_cluster.state.commands import (
     SetPeer,
     SetTenant,
 )
-from wgmap_cluster.state.pools import STEPS_PER_PIECE, Search
+from wgmap_cluster.state.pools import STEPS_PER_SLICE, Search
 from wgmap_cluster.state.state import State
 
 # Of the invitations that one Expire rewrites. An Expire that fit no entry would stop the clock.
@@ -29,7 +29,10 @@ MAX_EXPIRED_BYTES = 256 * 1024
 
 
 def complete(state: State, command: Command) -> Search[Command]:
-    """Return the command with the results of its searches. Only ``rules.decide`` refuses it."""
+    """Return the command with free addresses, numbers or due invitations filled in.
+
+    This refuses nothing; only ``rules.decide`` does.
+    """
     with suppress(RefusedError):
         match command:
             case Enrol():
@@ -48,7 +51,7 @@ def complete(state: State, command: Command) -> Search[Command]:
 
 
 def advance(search: Search[Command]) -> Command | None:
-    """Do one piece of a search, and return the completed command if that was the last."""
+    """Run one time slice of a search for free addresses; return the completed command if done."""
     try:
         next(search)
     except StopIteration as end:
@@ -112,6 +115,6 @@ def _list_due_invitations(state: State, command: Expire) -> Search[Expire]:
             size += len(msgspec.msgpack.encode(row))
         if len(due) == MAX_INVITATIONS or size >= MAX_EXPIRED_BYTES:
             break
-        if step % STEPS_PER_PIECE == 0:
+        if step % STEPS_PER_SLICE == 0:
             yield
     return replace(command, invitations=tuple(due))

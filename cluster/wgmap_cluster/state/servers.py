@@ -1,11 +1,11 @@
-"""Rules for the table of servers, which gives the mesh and the agents their tunnels."""
+"""Rules for the table of map servers, from which the mesh and control tunnels are configured."""
 
 from collections.abc import Collection
 from hashlib import sha256
 
 from msgspec.structs import replace
 
-from wgmap_cluster.state import commands, signing_keys
+from wgmap_cluster.state import cluster_keys, commands
 from wgmap_cluster.state.audit import record
 from wgmap_cluster.state.commands import MAX_SERVERS, Applied, Reason, RefusedError
 from wgmap_cluster.state.invitations import require_open
@@ -108,7 +108,7 @@ def _existing(state: State, name: str, mesh_key: bytes) -> Server:
 
 
 def retire_server(state: State, command: commands.RetireServer) -> Applied:
-    """Mark a server for removal, unless no other would stay."""
+    """Mark a map server for removal, unless it is the last one that is not retiring."""
     server = state.servers.get(command.name)
     if server is None:
         raise RefusedError(Reason.UNKNOWN_SERVER, command.name)
@@ -121,16 +121,16 @@ def retire_server(state: State, command: commands.RetireServer) -> Applied:
 
 
 def remove_server(state: State, command: commands.RemoveServer) -> Applied:
-    """Delete a retiring server. A late repetition thus spares a successor of the same name."""
+    """Delete a server only if it is retiring, so a late retry spares a successor of that name."""
     server = state.servers.get(command.name)
     if server is None or not server.retiring:
         raise RefusedError(Reason.UNKNOWN_SERVER, command.name)
     audit_rows = record(state, command.origin, ("remove server", server.name, ""))
-    return Applied((tombstone(server), *signing_keys.retire(state), *audit_rows))
+    return Applied((tombstone(server), *cluster_keys.retire(state), *audit_rows))
 
 
 def check_servers(servers: Collection[Server]) -> None:
-    """Raise RefusedError if there are too many servers, or if two share a value."""
+    """Raise RefusedError if there are too many servers, or two share a name, key or address."""
     if len(servers) > MAX_SERVERS:
         raise RefusedError(Reason.LIMIT, f"more than {MAX_SERVERS} servers")
     for field in ("name", "mesh_key", "control_key", "mesh_address", "control_address"):

@@ -1,8 +1,8 @@
-"""Rules that refuse the changes which the hosts of a signed tenant would reject.
+"""Refuses the changes which the hosts of a signed tenant would reject.
 
 A tenant is *signed* while one of its peers or open invitations has a certificate. Servers neither
-read nor verify certificates, so these rules prevent mistakes, and no host relies on them. Like a
-lock, ``check_rows`` judges the rows that a command would change, and not the command's type.
+read nor verify certificates, so these checks only prevent mistakes, and no host relies on them.
+``check_rows`` checks the rows that any command would change, whatever the command's type.
 """
 
 from collections.abc import Iterable
@@ -12,12 +12,15 @@ from wgmap_cluster.state.prefixes import is_covered, text
 from wgmap_cluster.state.rows import Invitation, Peer, Role, Row, Tenant
 from wgmap_cluster.state.state import State
 
-WITH_KEY = "with its signing directory in $WGMAP_TRUST (docs/signing.md)"
+WITH_KEY = "with its signing directory in $WGMAP_TRUST (docs/reference/signing.md)"
 _ADDING_COMMANDS = {"host": "invite", "group": "group add", "device": "device add"}
 
 
 def check_rows(state: State, rows: Iterable[Row], origin: Origin) -> None:
-    """Raise RefusedError if a row cannot work in a signed tenant, or may not make one signed."""
+    """Raise RefusedError if the hosts of a signed tenant would reject a changed row.
+
+    It also refuses the first certificate of a tenant that is in use, unless an admin adds it.
+    """
     for row in rows:
         match row:
             case Peer(revoked=False) if _needs_check(state, row):
@@ -38,7 +41,7 @@ def _needs_check(state: State, row: Peer | Invitation) -> bool:
 
 
 def _check_changeover(state: State, tenant: int, origin: Origin) -> None:
-    """Reserve the first certificate of a tenant in use to admins: it stops unsigned enrolment."""
+    """Let only admins turn a tenant in use into a signed one: it stops unsigned enrolment."""
     is_in_use = state.peer_counts[tenant] or state.invitation_index.open_keys[tenant]
     if state.is_signed(tenant) or not is_in_use:
         return
@@ -79,7 +82,7 @@ def _check_change(state: State, old: Peer, new: Peer) -> None:
 
 def _certified_values(peer: Peer) -> dict[str, object]:
     spec = peer.spec
-    key = peer.control_key or spec.stock_key  # A host derives its holder's key from the former.
+    key = peer.control_key or spec.stock_key  # A host derives its certified key from this.
     return {"name": peer.name, "prefixes": spec.prefixes, "group": spec.group, "key": key}
 
 

@@ -1,11 +1,11 @@
-"""The last word of the cluster's operators: a suspended tenant, and a locked peer (ADR 24).
+"""Suspensions by the cluster's operators, which a tenant cannot undo (ADR 24).
 
 To suspend a tenant changes only its own row. Code that serves a peer asks ``State.is_active``, and
 each host drops its tunnels when its assignment says that it is suspended. Notifications go on,
 because they may end a right (``responder.notifier``).
 
-A tenant undoes neither suspension. ``check_rows`` judges the rows that a command would change, and
-not its type, so that a new command opens no way around them.
+A peer that the operators suspend is *locked*. ``check_rows`` judges the rows that a command would
+change, and not its type, so that a new command cannot bypass a suspension.
 """
 
 from collections.abc import Collection
@@ -24,7 +24,7 @@ _ADVICE = "ask the cluster's operator to resume it"
 
 
 def suspend_tenant(state: State, command: commands.SuspendTenant) -> Applied:
-    """Suspend or resume a tenant. Peers that are suspended themselves stay so."""
+    """Suspend or resume a tenant. Peers that were suspended individually stay suspended."""
     old = require_tenant(state, command.tenant)
     if old.suspended == command.suspended:
         return Applied(subjects=0)
@@ -40,7 +40,7 @@ def suspend_tenant(state: State, command: commands.SuspendTenant) -> Applied:
 
 
 def acting_tenant(state: State, command: commands.Command) -> int | None:
-    """Return the tenant whose token, person or invitation gives a command; None for all others."""
+    """Return the tenant whose token, user or invitation issued a command; None for all others."""
     if isinstance(command, commands.Join):
         invitation = state.invitations.get(command.invitation)
         return invitation.tenant if invitation else None
@@ -54,14 +54,17 @@ def acting_tenant(state: State, command: commands.Command) -> int | None:
 def check_tenant(state: State, tenant: int) -> None:
     """Raise RefusedError if a tenant is suspended, for it may then change nothing.
 
-    Not even a deletion is harmless: it takes the control tunnel through which a host is told.
+    It may not even delete a host, which needs its control tunnel to learn of the suspension.
     """
     if state.is_suspended(tenant):
         raise RefusedError(Reason.TENANT_SUSPENDED, _ADVICE)
 
 
 def check_rows(state: State, rows: Collection[Row]) -> None:
-    """Raise RefusedError if a tenant's rows change a locked peer, replace it or take addresses."""
+    """Raise RefusedError if a tenant's command alters a peer that the operators have suspended.
+
+    That includes replacing the peer, and taking its addresses.
+    """
     for row in filter_rows(rows, (Peer,)):
         refuse_locked(state, row.key)
     for row in rows:
@@ -76,7 +79,10 @@ def check_rows(state: State, rows: Collection[Row]) -> None:
 
 
 def refuse_locked(state: State, number: int, prefix: bytes = b"") -> None:
-    """Raise RefusedError if a peer is locked. The message names ``prefix`` as one of its own."""
+    """Raise RefusedError if the cluster's operator has suspended, and so locked, a peer.
+
+    If ``prefix`` is given, the error message names it as belonging to that peer.
+    """
     peer = state.peers.get(number)
     if peer is not None and peer.locked:
         subject = f"{peer.name}, which has {text(prefix)}" if prefix else peer.name

@@ -1,4 +1,4 @@
-"""The index of ``State`` that leads from a tenant to its peers, version floors and tokens."""
+"""The index of ``State`` from a tenant to its peers, API tokens and ``VersionFloor`` rows."""
 
 from collections.abc import Iterator
 from typing import Any, Literal, TypeAlias
@@ -18,11 +18,11 @@ class TenantIndex:
     """
 
     def __init__(self) -> None:
-        """Start without any row."""
+        """Create an empty index."""
         self._keys: dict[tuple[int | None, Part], SortedList] = {}  # No list is empty.
 
     def replace(self, old: _Indexed | None, new: _Indexed | None) -> None:
-        """Record that a row has replaced another. Either may be None."""
+        """Update the index for a row that replaces another. Either may be None."""
         if old is not None and new is not None and _list_of(old) == _list_of(new):
             return
         if old is not None:
@@ -36,7 +36,7 @@ class TenantIndex:
             self._keys[_list_of(new)].add(new.key)
 
     def keys(self, tenant: int, *parts: Part) -> Iterator[Any]:
-        """Yield the keys of these parts of a tenant. The state must not change meanwhile."""
+        """Yield the primary keys of a tenant's rows of these kinds. The state must not change."""
         for part in parts:
             yield from self._keys.get((tenant, part), ())
 

@@ -12,7 +12,7 @@ MAX_TOKENS = 16_384
 
 
 def has_lost_tenant(state: State, person: commands.PersonId) -> bool:
-    """Return whether a person's tenant was deleted, which ends a sign-in as it ends tokens."""
+    """Return whether an SSO user's tenant was deleted, which invalidates the user's sign-in."""
     if person.tenant is None:
         return False
     tenant = state.tenant(person.tenant)
@@ -20,13 +20,13 @@ def has_lost_tenant(state: State, person: commands.PersonId) -> bool:
 
 
 def token_of_seat(state: State, gateway: str, seat: int) -> Token | None:
-    """Return the one token of a shared gateway's seat, which may have expired."""
+    """Return the API token of one machine (seat) of a shared gateway. It may have expired."""
     tokens = (state.tokens[name] for name in state.gateway_index.tokens[gateway])
     return next((token for token in tokens if token.seat == seat), None)
 
 
 def create_token(state: State, command: commands.CreateToken) -> Applied:
-    """Add a token. Its name must be free, because the audit trail tells tokens by their names."""
+    """Add an API token. Its name must be unique, because the audit trail identifies it by name."""
     token = command.token
     if state.tokens.get(token.name) == token:
         return Applied(subjects=0)
@@ -46,7 +46,7 @@ def create_token(state: State, command: commands.CreateToken) -> Applied:
 
 
 def _check_seat(state: State, token: Token) -> None:
-    """Refuse a second token for a seat, because two machines there would have the same keys."""
+    """Refuse a second API token for a shared gateway's seat: two machines would share its keys."""
     require_gateway(state, token.gateway)
     if other := token_of_seat(state, token.gateway, token.seat):
         detail = f"seat {token.seat} of gateway {token.gateway} has the token {other.name}"
@@ -55,7 +55,7 @@ def _check_seat(state: State, token: Token) -> None:
 
 
 def revoke_token(state: State, command: commands.RevokeToken) -> Applied:
-    """Delete a token. Its invitations, and its commands under way, are refused from then on."""
+    """Delete an API token. Its invitations and in-flight commands are refused from then on."""
     token = state.tokens.get(command.name)
     if token is None:
         raise RefusedError(Reason.UNKNOWN_TOKEN, f"{command.name}; see wgmap token list")

@@ -18,10 +18,10 @@ class _Undo(NamedTuple):
 
 
 class Transaction:
-    """Writes rows, and takes them back. It has no commit: only the log changes a state for good.
+    """Writes rows tentatively, and rolls them back. It has no commit: only the log commits.
 
     Attributes:
-        rows: The rows that were written and not taken back, in order.
+        rows: The rows that were written and not rolled back, in order.
     """
 
     def __init__(self, state: State) -> None:
@@ -41,7 +41,7 @@ class Transaction:
         self._undo.append(_Undo(old or Tombstone(table, key), heads))
 
     def roll_back(self, savepoint: int = 0) -> None:
-        """Take back all rows but the first ``savepoint``. Raises DamagedStateError."""
+        """Roll back all rows but the first ``savepoint``. Raises DamagedStateError."""
         for row, heads in reversed(self._undo[savepoint:]):
             self._write(row)
             if heads is not None:

@@ -1,12 +1,13 @@
-"""The rule that adds the byte counters of the operator's machines to the tenants' totals.
+"""The rule that adds the byte counters of relays and shared gateways to the tenants' totals.
 
-A machine reports *readings*: counters that only grow within an *epoch*. Each recent epoch has a
-row with its highest reading, and the totals grow by the excess over that. So a report may be
-lost, repeated, late or sent to several servers, and each byte still counts once.
+A machine reports *readings*: counters that only grow within an *epoch*. Each recent epoch has a row
+with its highest reading, and the totals grow by the excess over that. So a report may be lost,
+repeated, late or sent to several servers, and each byte still counts once.
 
-Totals never fall, so the thief of a seat's token must not be able to fill them. A seat's reading
-counts only if a link could have carried its excess since that seat's last one for the tenant, or
-else since the tenant's placement. A refused reading changes nothing, so a true one counts later.
+Totals never fall, so an attacker with a seat's token must not be able to inflate them. A seat's
+reading counts only if a link could have carried its excess since that seat's last one for the
+tenant, or else since the tenant's placement. A refused reading changes nothing, so a genuine one
+counts later.
 """
 
 from collections.abc import Collection, Iterable, Iterator
@@ -35,7 +36,7 @@ _BY_LAST_GROWTH = attrgetter("last_reading")
 
 
 def totals_of(state: State, tenant: int) -> Traffic:
-    """Return a tenant's bytes since it was added."""
+    """Return a tenant's total traffic through relays and shared gateways, in bytes."""
     return state.usage.get(tenant, Usage(tenant)).totals
 
 
@@ -48,14 +49,17 @@ def describe_totals(state: State, tenant: int) -> str:
 def usage_commands(
     state: State, source: str, readings: Iterable[Reading], origin: Origin | None = None
 ) -> Iterator[RecordUsage]:
-    """Yield the commands for a machine's readings. Unchanged ones are left out of the log."""
+    """Yield the ``RecordUsage`` commands for a machine's byte counters, except unchanged ones."""
     news = [reading for reading in readings if _is_news(state, reading)]
     for start in range(0, len(news), MAX_READINGS):
         yield RecordUsage(source, tuple(news[start : start + MAX_READINGS]), origin)
 
 
 def record_usage(state: State, command: RecordUsage) -> Applied:
-    """Raise the totals of the tenants whose counters have grown, and count those tenants."""
+    """Add the growth of a machine's byte counters to the tenants' traffic totals.
+
+    The result counts the tenants whose totals were updated.
+    """
     by_tenant: dict[int, list[Reading]] = {}
     for reading in command.readings:
         if _is_news(state, reading):
@@ -67,7 +71,7 @@ def record_usage(state: State, command: RecordUsage) -> Applied:
 
 
 def uncounted(state: State, command: RecordUsage) -> list[int]:
-    """Return the tenants whose readings the totals lack. After the command, it has refused them."""
+    """Return the tenants whose reported byte counters have not been added to their totals."""
     return [reading.tenant for reading in command.readings if _is_news(state, reading)]
 
 
@@ -81,7 +85,10 @@ def _is_news(state: State, reading: Reading) -> bool:
 def _add_readings(
     state: State, tenant: int, command: RecordUsage, readings: list[Reading]
 ) -> list[Row]:
-    """Return the epochs that grow, tombstones for those that they displace, and the new totals."""
+    """Return the rows that add a machine's byte counters to one tenant's traffic totals.
+
+    There are none if a shared gateway's machine reports more than its link could have carried.
+    """
     usage = state.usage.get(tenant, Usage(tenant))
     epochs = {epoch.id: epoch for epoch in state.epochs_of(tenant)}
     source = command.source
@@ -108,7 +115,10 @@ def _add_readings(
 
 
 def _idle_since_s(state: State, tenant: int, epochs: Iterable[Epoch], command: RecordUsage) -> int:
-    """Return the Unix time since which a seat's link has carried no counted byte of a tenant."""
+    """Return the Unix time up to which a gateway machine's traffic for a tenant is accounted for.
+
+    The time since then limits how many new bytes the machine can plausibly report.
+    """
     of_seat = [epoch for epoch in epochs if epoch.source == command.source]
     row = state.tenant(tenant)
     if of_seat:
@@ -123,7 +133,7 @@ def _idle_since_s(state: State, tenant: int, epochs: Iterable[Epoch], command: R
 
 
 def _displaced(epochs: Collection[Epoch], source: str) -> Epoch | None:
-    """Return the epoch that has not grown for the longest time, if there is one too many."""
+    """Return a tenant's stalest row of byte counters (``Epoch``) to evict, if it has too many."""
     # A machine that restarts often must not displace the epoch of another that is idle.
     of_source = [epoch for epoch in epochs if epoch.source == source]
     if len(of_source) > EPOCHS_PER_SOURCE:

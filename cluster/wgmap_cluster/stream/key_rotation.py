@@ -1,19 +1,19 @@
-"""Makes the cluster's first key, and the successor of a key that a former server knows."""
+"""Generates the cluster's first key, and rotates a key that a removed server knows."""
 
 import secrets
 from collections.abc import Iterable
 
 from wgmap.protocol.cluster_key import KEY_BYTES, ClusterKey, Link
+from wgmap_cluster.state.cluster_keys import due_number, server_keys
 from wgmap_cluster.state.commands import RotateKey
-from wgmap_cluster.state.signing_keys import due_number, server_keys
 from wgmap_cluster.state.state import State
 
 
 def due_rotation(state: State, others: Iterable[str]) -> RotateKey | None:
-    """Return the command with the next key, or None if none is needed or it is too early.
+    """Return the command that rotates the cluster's signing key, or None if none is due yet.
 
-    It is too early while one of ``LogStatus.others`` is no longer in the table of servers, because
-    that server would receive the command.
+    The rotation waits while the log still replicates to a removed server (one of ``others``),
+    because that server would receive the new private key.
     """
     number = due_number(state)
     if not number or not state.cluster.id or state.cluster.restoring:
@@ -22,7 +22,7 @@ def due_rotation(state: State, others: Iterable[str]) -> RotateKey | None:
         return None
     secret = secrets.token_bytes(KEY_BYTES)
     key = ClusterKey.of(number, secret)
-    last = state.last_signing_key()
+    last = state.last_cluster_key()
     return RotateKey(
         number=number,
         public=key.public,

@@ -1,4 +1,4 @@
-"""The replica tells the TLS listener to which tenant and tunnel each link belongs.
+"""The replica tells the TLS listener which tenant and control tunnel use each TLS link.
 
 The listener has no key, so it cannot see who is in a tunnel. The control interface can: the
 endpoint of such a peer is the link's socket on loopback. The replica repeats all these endpoints
@@ -27,7 +27,7 @@ MAX_DATAGRAM_BYTES = _OWNERS_PER_DATAGRAM * _OWNER.size
 
 
 class Owner(NamedTuple):
-    """The user of a link."""
+    """The tenant and the control tunnel that use a TLS link."""
 
     tenant: int
     tunnel: int  # the replica's hash of its public key
@@ -42,7 +42,7 @@ def listen(directory: Path) -> socket.socket:
         with unix.short_path(path) as name:
             sock.bind(name)
         path.chmod(0o600)
-        # An intruder in the listener could otherwise send to any datagram socket, like systemd's.
+        # A compromised listener could otherwise send to any datagram socket, like systemd's.
         sock.shutdown(socket.SHUT_WR)
     except OSError as error:
         sock.close()
@@ -52,7 +52,7 @@ def listen(directory: Path) -> socket.socket:
 
 
 def send(directory: Path, owners: Iterable[tuple[Endpoint, Owner]]) -> None:
-    """Send the owners of those endpoints that are links. A busy listener gets them next time."""
+    """Send the owner of each TLS link to the listener. If it is busy, it gets them next time."""
     entries = (
         _OWNER.pack(int(address), port, *owner)
         for (address, port), owner in owners
@@ -64,7 +64,7 @@ def send(directory: Path, owners: Iterable[tuple[Endpoint, Owner]]) -> None:
 
 
 def decode(datagram: bytes) -> dict[Endpoint, Owner]:
-    """Return the owners in a datagram, by endpoint."""
+    """Decode a datagram from the replica into the owners of TLS links, by loopback endpoint."""
     entries = _OWNER.iter_unpack(datagram)
     return {
         Endpoint(IPv4Address(address), port): Owner(*owner) for address, port, *owner in entries

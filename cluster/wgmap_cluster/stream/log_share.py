@@ -1,4 +1,4 @@
-"""A tenant's share of the log, and so of every replica's time and of etcd's quota.
+"""Rate-limits each tenant's writes to the log, and so its use of replica CPU and etcd's quota.
 
 The admin process has one ``LogShare`` for the tenants' tokens and the responder another for their
 hosts, so neither can starve the other. Each server grants an equal part, and needs to ask no other.
@@ -22,51 +22,56 @@ from wgmap_cluster.state.state import State
 
 # Bytes per second and burst, at all servers together. They grow with the tenant's limit of bytes.
 TENANT_RATE = (7000.0, 6_000_000)
-ENTRY_PRICE = 250  # the bytes that etcd stores for an entry, beside its rows
-ROW_PRICE = 16  # for the time that a changed row takes in each process of every server
-EVENT_PRICE = 100  # of a registration's event, beyond the prefixes that ROW_PRICE covers
-DELETION_PRICE = 2 * ENTRY_PRICE  # The servers themselves delete an ephemeral peer.
+ENTRY_COST = 250  # the bytes that etcd stores for an entry, beside its rows
+ROW_COST = 16  # for the time that a changed row takes in each process of every server
+EVENT_COST = 100  # of a registration's event, beyond the prefixes that ROW_COST covers
+DELETION_COST = 2 * ENTRY_COST  # The servers themselves delete an ephemeral peer.
 
 
-def price_of(command: Command, rows: Collection[Row]) -> int:
-    """Return the price in bytes of a command whose rule returns these rows.
+def cost_of(command: Command, rows: Collection[Row]) -> int:
+    """Return the bytes of its log rate limit that a tenant pays for a command and its rows.
 
-    A command that is larger than its rows pays for its own size, because it may be forwarded.
+    A command that is larger than its rows is charged its own size, because it may be forwarded.
     """
-    return ENTRY_PRICE + max(len(msgspec.msgpack.encode(command)), sum(map(_price_of_row, rows)))
+    return ENTRY_COST + max(len(msgspec.msgpack.encode(command)), sum(map(_cost_of_row, rows)))
 
 
-def _price_of_row(row: Row) -> int:
-    """Return the price of a row, and of the further rows that the servers write because of it."""
-    price = ROW_PRICE + len(msgspec.msgpack.encode(row))
+def _cost_of_row(row: Row) -> int:
+    """Return the cost in bytes of a row, and of the further rows that it causes in the log."""
+    cost = ROW_COST + len(msgspec.msgpack.encode(row))
     match row:
         case Audit() | Invitation():
-            return 2 * price  # An event repeats the first, and the expiry the second.
+            return 2 * cost  # An event repeats the first, and the expiry the second.
         case Registration():
-            return price + EVENT_PRICE
+            return cost + EVENT_COST
         case Peer() if row.spec.ephemeral:
-            return 2 * price + DELETION_PRICE
+            return 2 * cost + DELETION_COST
         case _:
-            return price
+            return cost
 
 
 class LogShare:
-    """The accounts of all tenants but 0. Half of each is reserved for urgent commands."""
+    """Token buckets that limit the log writes of each tenant except the default one.
+
+    Half of each tenant's rate is reserved for urgent commands.
+    """
 
     def __init__(self) -> None:
         rate, burst = TENANT_RATE
         self._whole = RateLimiter(rate, burst)
         self._unreserved = RateLimiter(rate / 2, burst // 2)
-        self._max_cost = burst // 4  # so that the largest command passes in the largest cluster
+        self._max_charge = burst // 4  # so that the largest command passes in the largest cluster
 
-    def take(self, state: State, number: int, price: int, now: float, *, is_urgent: bool) -> float:
-        """Charge a tenant and return 0, or return the seconds until it can pay the price."""
+    def take(self, state: State, number: int, cost: int, now: float, *, is_urgent: bool) -> float:
+        """Charge a tenant for log bytes and return 0, or return the seconds that it must wait."""
         if state.tenant(number) is None or not number:
             return 0.0
-        cost = min(ceil(price * max(1, len(state.servers)) / scale(state, number)), self._max_cost)
+        charge = min(
+            ceil(cost * max(1, len(state.servers)) / scale(state, number)), self._max_charge
+        )
         accounts = [self._whole] if is_urgent else [self._whole, self._unreserved]
-        if wait_s := max(account.wait_s(number, now, cost) for account in accounts):
+        if wait_s := max(account.wait_s(number, now, charge) for account in accounts):
             return wait_s
         for account in accounts:
-            account.charge(number, now, cost)
+            account.charge(number, now, charge)
         return 0.0

@@ -43,11 +43,14 @@ Source: TypeAlias = tuple[str, int]  # address as text, UDP port
 
 
 class Message(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """Base class of the messages. Each docstring begins with the sender."""
+    """Base class of the messages between the replica and the responder or the admin process."""
 
 
 class Attach(Message, frozen=True, tag=1):
-    """Follower: its first message, with the index (0 if empty) and cluster ID of its tables."""
+    """From the responder or admin process: its first message, with its log index and cluster ID.
+
+    The index is 0 if its tables are empty.
+    """
 
     index: int
     cluster: bytes
@@ -55,9 +58,9 @@ class Attach(Message, frozen=True, tag=1):
 
 
 class Frame(Message, frozen=True, tag=2):
-    """Replica: rows that are current at the log index ``index``.
+    """From the replica: changed rows, which are current at the log index ``index``.
 
-    ``begins`` starts a full copy of the state. The follower keeps serving from its old tables until
+    ``begins`` starts a full copy of the state. The receiver keeps serving from its old tables until
     a frame with ``ends`` completes the copy.
     """
 
@@ -68,24 +71,24 @@ class Frame(Message, frozen=True, tag=2):
 
 
 class Lease(Message, frozen=True, tag=3):
-    """Replica: answers are authoritative until ``until`` (CLOCK_BOOTTIME seconds)."""
+    """From the replica: answers are authoritative until ``until`` (CLOCK_BOOTTIME seconds)."""
 
     until: float
 
 
 class Removed(Message, frozen=True, tag=15):
-    """Replica: this server was removed, so the responder must be silent until the next lease."""
+    """From the replica: this server was removed; the responder is silent until the next lease."""
 
 
 class Propose(Message, frozen=True, tag=4):
-    """Responder: a request to commit a command."""
+    """From the responder: a request to commit a command to the log."""
 
     number: int
     command: Register | Renew | RecordReports | Hold | Join | JoinServer
 
 
 class ProposeResult(Message, frozen=True, tag=5):
-    """Replica: the result of a ``Propose``. Its rows were sent in earlier frames."""
+    """From the replica: the result of a ``Propose``. Its rows were sent in earlier frames."""
 
     number: int
     applied: bool
@@ -94,20 +97,20 @@ class ProposeResult(Message, frozen=True, tag=5):
 
 
 class Cloned(Message, frozen=True, tag=11):
-    """Responder: a peer reports that another host uses the same keys."""
+    """From the responder: a peer reports that another host uses the same keys."""
 
     peer: int
     address: bytes  # of an endpoint that the peer registers, or b""
 
 
 class Barrier(Message, frozen=True, tag=6):
-    """Responder: a request for a read barrier, for the refreshes that wait for this number."""
+    """From the responder: a request for a read barrier, to confirm that its tables are current."""
 
     number: int
 
 
 class BarrierDone(Message, frozen=True, tag=7):
-    """Replica: if ``ok``, earlier frames hold every change committed before the ``Barrier``."""
+    """From the replica: a read barrier has ended. If ``ok``, all earlier changes have been sent."""
 
     number: int
     ok: bool
@@ -123,7 +126,7 @@ class Contact(Struct, frozen=True, array_like=True):
 
 
 class ContactsQuery(Message, frozen=True, tag=8):
-    """Replica: a request for up to ``limit`` contacts of ``peer`` and ``other``; 0 matches all."""
+    """From the replica: a query for the tunnel setups of ``peer`` with ``other``; 0 matches all."""
 
     number: int
     peer: int
@@ -132,14 +135,14 @@ class ContactsQuery(Message, frozen=True, tag=8):
 
 
 class ContactsReply(Message, frozen=True, tag=9):
-    """Responder: the reply to ``ContactsQuery``, with the newest contact first."""
+    """From the responder: the reply to ``ContactsQuery``, with the newest contact first."""
 
     number: int
     contacts: tuple[Contact, ...]
 
 
 class PairsQuery(Message, frozen=True, tag=17):
-    """Replica: a request for a page of the pairs of a tenant that are in contact."""
+    """From the replica: a query for one page of a tenant's pairs of peers that are in contact."""
 
     number: int
     tenant: int
@@ -147,7 +150,7 @@ class PairsQuery(Message, frozen=True, tag=17):
 
 
 class PairsReply(Message, frozen=True, tag=18):
-    """Responder: the reply to ``PairsQuery``. Each pair is a subject and its subscriber."""
+    """From the responder: the reply to ``PairsQuery``. Each pair is a peer and its subscriber."""
 
     number: int
     pairs: tuple[tuple[int, int], ...]
@@ -155,7 +158,7 @@ class PairsReply(Message, frozen=True, tag=18):
 
 
 class DeviceUsage(Struct, frozen=True, gc=False, array_like=True):
-    """The bytes in the last hint about a device."""
+    """The byte counters that a gateway's member has last reported for a device."""
 
     member: int  # the sender of the hint
     bytes_in: int
@@ -164,21 +167,21 @@ class DeviceUsage(Struct, frozen=True, gc=False, array_like=True):
 
 
 class DeviceUsageQuery(Message, frozen=True, tag=30):
-    """Replica: a request for the reported bytes of some devices."""
+    """From the replica: a query for the byte counters that gateways reported for some devices."""
 
     number: int
     devices: tuple[int, ...]
 
 
 class DeviceUsageReply(Message, frozen=True, tag=31):
-    """Responder: the reply to ``DeviceUsageQuery``, without the devices that have no report."""
+    """From the responder: the reply to ``DeviceUsageQuery``, without unreported devices."""
 
     number: int
     by_device: dict[int, DeviceUsage]
 
 
 class ResponderNote(Message, frozen=True, tag=10):
-    """Responder: counters for the replica's status and metrics, about once a second."""
+    """From the responder: counters for the replica's status and metrics, about once a second."""
 
     counters: dict[str, int]
     histograms: dict[str, Buckets] = {}
@@ -186,7 +189,7 @@ class ResponderNote(Message, frozen=True, tag=10):
 
 
 class Call(Message, frozen=True, tag=12):
-    """Admin: a remote call of the log's method ``what``; see CALLS."""
+    """From the admin process: a remote call of the log's method ``what``; see CALLS."""
 
     number: int
     what: str
@@ -194,7 +197,7 @@ class Call(Message, frozen=True, tag=12):
 
 
 class Returned(Message, frozen=True, tag=13):
-    """Replica: the result of a ``Call``. Its rows were sent in earlier frames."""
+    """From the replica: the result of a ``Call``. Its rows were sent in earlier frames."""
 
     number: int
     value: Any = None
@@ -225,7 +228,7 @@ def sum_counters(counters: Iterable[Mapping[str, int]]) -> Counter[str]:
 
 
 class ReplicaStatus(Message, frozen=True, tag=14):
-    """Replica: the server's status, sent to the admin process every 0.1 s."""
+    """From the replica: the server's status, sent to the admin process every 0.1 s."""
 
     status: LogStatus
     members: tuple[Member, ...]  # the voters; none on etcd
@@ -257,7 +260,7 @@ Received = TypeVar("Received", ToReplica, ToFollower)
 
 
 class Link(Generic[Sent, Received]):
-    """One end of a connection. It batches outgoing messages, and bounds their buffer."""
+    """One end of a Unix socket to or from the replica. It batches messages in a bounded buffer."""
 
     def __init__(
         self,
@@ -305,7 +308,7 @@ class Link(Generic[Sent, Received]):
             self._batch_bytes = 0
 
     async def drain(self) -> None:
-        """Flush, and wait until the write buffer has room. Raises ConnectionError."""
+        """Flush, and wait until the write buffer is below its limit. Raises ConnectionError."""
         self._flush()
         await self._writer.drain()
 

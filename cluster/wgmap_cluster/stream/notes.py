@@ -1,4 +1,4 @@
-"""The note that each server publishes, and the time of day that follows from all notes."""
+"""The status note that each server publishes, and the cluster's wall time derived from them."""
 
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -36,8 +36,8 @@ class ServerNote(msgspec.Struct, frozen=True, array_like=True):
     wall_s: int | None = None  # its Unix time, for ``ClusterTime`` and to warn of clock skew
     fsync_s: float | None = None  # LogStatus.fsync_s, rounded so that notes seldom change
     newcomers: tuple[str, ...] = ()  # servers without a vote to which it has a tunnel
-    evicts_subscriptions: bool = False  # whether its responder has lately had no room for them
-    is_deaf: bool = False  # whether it leads, and the servers hear no host
+    evicts_subscriptions: bool = False  # whether its responder's table was full lately
+    is_deaf: bool = False  # whether it leads, and no server receives packets from any host
     certificates: dict[str, int] = {}  # ``certificates.read_expiries``
     backup_time: int | None = None  # ``state_dir.backup_time``; None if backups are switched off
     encrypts_backups: bool = False  # whether ``backup.encrypt_to`` is set
@@ -64,7 +64,7 @@ def connected_notes(status: LogStatus) -> dict[str, ServerNote]:
 
 
 def outdated_servers(log: LogReader, version: int) -> list[str]:
-    """Return the other servers that cannot read a version, or whose note is missing."""
+    """Return the other servers that cannot read a format version, or whose note is missing."""
     notes = {name: ServerNote.decode(other.note) for name, other in log.status().others.items()}
     return sorted(name for name, note in notes.items() if note is None or note.reads < version)
 
@@ -95,7 +95,7 @@ class ClusterTime:
         return time + self._offset_s
 
     def deadline(self, valid_s: int) -> int:
-        """Return the Unix time at which a right ends that begins now."""
+        """Return the Unix time at which a token or invitation that is created now expires."""
         return round(median_low(self._clocks())) + valid_s
 
     def isoformat(self, timespec: str = "seconds") -> str:
@@ -103,7 +103,7 @@ class ClusterTime:
         return datetime.fromtimestamp(self.unix_time(), UTC).isoformat(timespec=timespec)
 
     def _clocks(self) -> list[float]:
-        """Estimate each server's clock. It runs on while its note is not renewed."""
+        """Estimate each server's wall clock, extrapolated from the time in its last note."""
         time = now()
         with suppress(UnavailableError):  # While the replica restarts, the last notes hold.
             notes = connected_notes(self._log.status())

@@ -33,7 +33,7 @@ RETRY_S = 0.02  # between two attempts
 
 
 class UpgradeRequiredError(UnavailableError):
-    """A member must be upgraded before this command can be used."""
+    """A map server must be upgraded before this command can be used."""
 
 
 class Proposer:
@@ -50,7 +50,7 @@ class Proposer:
         return Origin(self.name, operator, self._time.isoformat(), author=author)
 
     async def complete(self, state: State, command: Command) -> Command:
-        """Return a command with the results of its ``searches``. Other tasks run meanwhile."""
+        """Fill in a command's free addresses or numbers (``searches``), yielding to other tasks."""
         search = searches.complete(state, self._with_wall_time(command))
         while (completed := searches.advance(search)) is None:  # noqa: ASYNC110  # It does work.
             await asyncio.sleep(0)

@@ -1,6 +1,6 @@
 """Starts, watches and restarts one child process of the supervisor.
 
-The child reports heartbeats and readiness through a pipe: see ``wgmap_cluster.watchdog``.
+The child reports heartbeats and readiness through a pipe: see ``wgmap_cluster.runtime.watchdog``.
 """
 
 import asyncio
@@ -13,9 +13,9 @@ from collections.abc import Callable, Sequence
 from typing import NoReturn
 
 from wgmap.clock import now
-from wgmap.daemon.log import Log
+from wgmap.daemon.log import Log, child_environment
 from wgmap.errors import ConfigError, ExitCode, WgmapError
-from wgmap_cluster import watchdog
+from wgmap_cluster.runtime import watchdog
 
 STOP_TIMEOUT_S = 5.0  # between SIGTERM and SIGKILL
 START_TIMEOUT_S = 120.0  # until the first heartbeat; loading a million mappings takes 5 s
@@ -34,7 +34,7 @@ class LogFailedError(WgmapError):
 
 
 class Child:
-    """One role of a server, such as the responder, across all restarts of its process."""
+    """One child process of a server, such as the responder, across all its restarts."""
 
     def __init__(
         self, name: str, module: str, *arguments: str, descriptors: Sequence[int] = ()
@@ -111,7 +111,7 @@ class Child:
                 *self._command,
                 stdin=DEVNULL,
                 pass_fds=(*self._descriptors, write_end),
-                env=os.environ | {watchdog.PIPE_VARIABLE: str(write_end)},
+                env=os.environ | child_environment() | {watchdog.PIPE_VARIABLE: str(write_end)},
                 # A terminal's signals must reach only the supervisor, which passes them on.
                 process_group=0,
             )

@@ -36,9 +36,10 @@ MIN_CHECK_INTERVAL_S = 3.0
 MAX_CHECK_INTERVAL_S = 60.0
 RAW_TYPES = (nat_probe.PROBE, search.QUERY)  # the messages that arrive outside any tunnel
 PROBE_BUFFER_BYTES = 1 << 20
-# An answer to a forged source on the server's link stays in its socket's buffer for 3 s, while the
-# kernel looks for that neighbour. Linux doubles this size, which then holds the queues of all 1,024
-# neighbours. The kernel's WireGuard leaves a packet in the buffer of the socket inside the tunnel.
+# An answer to a spoofed source on the server's link stays in its socket's buffer for 3 s, while the
+# kernel tries ARP or neighbour discovery. Linux doubles this size, which then holds the queues of
+# all 1,024 neighbours. The kernel's WireGuard leaves a packet in the buffer of the socket inside
+# the tunnel.
 SEND_BUFFER_BYTES = 128 << 20
 TLS_BACKLOG = 4096  # connections; all hosts on TLS come back at once after a restart
 _LOG = Log("supervisor.port")

@@ -13,8 +13,8 @@ from wgmap.config import load
 from wgmap.daemon import log
 from wgmap.daemon.signals import on_shutdown_signal
 from wgmap.errors import ExitCode, WgmapError
-from wgmap_cluster import watchdog
 from wgmap_cluster.config import ServerConfig
+from wgmap_cluster.runtime import watchdog
 from wgmap_cluster.stream import link_owners
 from wgmap_cluster.tls import certificate, sandbox
 from wgmap_cluster.tls.listener import Listener

@@ -1,11 +1,11 @@
-"""The listener's certificate. Agents do not check it, but a firewall on their way may."""
+"""The TLS listener's certificate. Agents do not verify it, but a firewall on the path may."""
 
 import os
 import ssl
 
 from wgmap.errors import ConfigError
-from wgmap_cluster import self_signed
 from wgmap_cluster.config import ControlSection
+from wgmap_cluster.listeners import self_signed
 
 
 def make_context(control: ControlSection) -> ssl.SSLContext:

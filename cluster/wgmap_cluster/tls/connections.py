@@ -1,16 +1,16 @@
-"""The limits on the listener's connections, and on the work that each can cause.
+"""The limits on the TLS listener's connections, and on the work that each can cause.
 
 A connection is *anonymous* until WireGuard answers through it, which shows that the client has the
 key of a peer or an invitation. Then it is *admitted*. Each kind has a pool of its own, so anonymous
-clients displace only each other (``acceptor``). ``wgmap.limits.sources`` defines a *source*.
+clients evict only each other (``acceptor``). ``wgmap.limits.sources`` defines a *source*.
 
 A tenant may have many sources, and one key can get any number of connections admitted. So an
-admitted connection is *unclaimed*, and the first to be displaced, until the replica has named its
+admitted connection is *unclaimed*, and the first to be evicted, until the replica has named its
 tenant (``stream.link_owners``), and again when its tunnel has moved to another connection. A tenant
-keeps at most a quarter of the places.
+keeps at most a quarter of the pool.
 
-Customers behind a carrier's NAT are one source, but have blocks of ports of their own (RFC 7422).
-So each *block* has a small reserve beyond its source's rates. TCP proves the port.
+Customers behind a CGNAT are one source, but have port blocks of their own (RFC 7422). So each
+*block* has a small reserve beyond its source's rate limits. The TCP handshake proves the port.
 """
 
 import errno
@@ -24,8 +24,8 @@ from wgmap.limits.fair_queue import FairQueue
 from wgmap.limits.sources import source_of
 from wgmap.limits.token_bucket import RateLimiter
 from wgmap.net.tls_link import MAX_UNSENT_BYTES
-from wgmap_cluster.acceptor import Acceptor, ClientSocket
-from wgmap_cluster.rate_limit import TENANT_SHARE
+from wgmap_cluster.listeners.acceptor import Acceptor, ClientSocket
+from wgmap_cluster.runtime.rate_limit import TENANT_SHARE
 from wgmap_cluster.stream.link_owners import Owner
 
 MAX_ANONYMOUS = 1024
@@ -43,10 +43,10 @@ FRAMING_BYTES = 128  # are allowed for each message: headers of TLS and WebSocke
 
 
 class Connection(ClientSocket):
-    """An accepted socket, which fails when its client has sent more than its credit.
+    """An accepted socket, which fails when its client has sent more bytes than its credit.
 
-    The bytes are counted beneath TLS. Empty records, headers and frames cost work too, and the
-    libraries would handle any number of them without telling.
+    The bytes are counted beneath TLS. Empty records, headers and frames cost CPU time too, and the
+    libraries would silently handle any number of them.
     """
 
     def __init__(self, accepted: socket.socket, remote: Endpoint, now: float) -> None:
@@ -69,7 +69,7 @@ class Connection(ClientSocket):
 
 
 class Connections(Acceptor[Connection]):
-    """Decides which connections may stay. Times are in seconds of a monotonic clock."""
+    """Limits, evicts and times out the TLS listener's connections. Times are monotonic seconds."""
 
     def __init__(
         self, max_anonymous: int = MAX_ANONYMOUS, max_admitted: int = MAX_ADMITTED
@@ -84,7 +84,7 @@ class Connections(Acceptor[Connection]):
     def _make_client(
         self, now: float, accepted: socket.socket, remote: Endpoint
     ) -> Connection | None:
-        """Refuse a client whose source connects too often, unless its port block has a reserve."""
+        """Refuse a source that is over its connection rate, unless its port block has a reserve."""
         source = source_of(remote.address)
         block = source_of(remote.address, port=remote.port)
         if self._arrivals.allows(source, now) or self._reserves.allows(block, now):
@@ -92,19 +92,19 @@ class Connections(Acceptor[Connection]):
         return None
 
     def on_wireguard_answer(self, now: float, connection: Connection) -> None:
-        """Admit or prolong a connection, because WireGuard has sent a peer's message through it."""
+        """Admit a connection, or extend its timeout, because WireGuard has answered on it."""
         if connection.entry in self._anonymous:
             self._admit(connection)
         connection.answered_at = now
 
     def on_client_message(self, connection: Connection, size: int) -> None:
-        """Give an admitted connection its credit back for a message of ``size`` bytes."""
+        """Refund an admitted connection's byte credit for a WireGuard message of ``size`` bytes."""
         if connection.entry in self._admitted:
             credit_bytes = connection.credit_bytes + size + FRAMING_BYTES
             connection.credit_bytes = min(credit_bytes, ADMITTED_CREDIT_BYTES)
 
     def on_owners(self, owners: Mapping[Endpoint, Owner]) -> None:
-        """Let each tunnel claim its present connection, and end those beyond a tenant's share."""
+        """Assign connections to their tunnels' tenants, and close those over a tenant's quota."""
         endpoints = {owner.tunnel: endpoint for endpoint, owner in owners.items()}
         held = Counter[int]()
         for _, connection in self._admitted:
@@ -133,15 +133,15 @@ class Connections(Acceptor[Connection]):
                 self._end(connection)
 
     def _admit(self, connection: Connection) -> None:
-        """Admit a connection. In a full pool it displaces an unclaimed one.
+        """Move a connection to the admitted pool, evicting an unclaimed one if that is full.
 
-        If there is none, it takes a place only from a much busier source.
+        If there is none, it evicts only from a source with many more connections.
         """
         if len(self._admitted) >= self._max_admitted and self._unclaimed:
-            self._displace_unclaimed()
+            self._evict_unclaimed()
         elif len(self._admitted) >= self._max_admitted:
             busiest, displaced = self._admitted.first_of_largest()
-            # With a difference of one, two sources would displace each other without end.
+            # With a difference of one, two sources would evict each other without end.
             if self._admitted.count((busiest,)) < self._admitted.count((connection.source,)) + 2:
                 self._end(connection)
                 return
@@ -151,9 +151,9 @@ class Connections(Acceptor[Connection]):
         self._unclaimed.add(connection.entry)
         connection.credit_bytes = ADMITTED_CREDIT_BYTES
         while len(self._unclaimed) > MAX_UNCLAIMED:
-            self._displace_unclaimed()
+            self._evict_unclaimed()
 
-    def _displace_unclaimed(self) -> None:
+    def _evict_unclaimed(self) -> None:
         _, displaced = self._unclaimed.first_of_largest()
         self._end(displaced)
 

@@ -21,7 +21,7 @@ from wgmap.clock import now
 from wgmap.daemon.log import Log
 from wgmap.limits.token_bucket import RateLimiter
 from wgmap.net import tls_link
-from wgmap_cluster.acceptor import start_tls
+from wgmap_cluster.listeners.acceptor import start_tls
 from wgmap_cluster.stream import link_owners
 from wgmap_cluster.stream.link_owners import SOURCE_NETWORK
 from wgmap_cluster.tls.connections import Connection, Connections
@@ -41,7 +41,10 @@ class Listener:
     """Serves the TLS links of one map server."""
 
     def __init__(self, tls: SSLContext, control_port: int, owners: socket.socket) -> None:
-        """``control_port`` is the control interface's. ``owners`` is from ``link_owners``."""
+        """Prepare to forward TLS clients' WireGuard messages to the local UDP ``control_port``.
+
+        ``owners`` is the socket on which the replica names each connection's tenant.
+        """
         # aiohttp has no parameter for the size of a WebSocket's queue.
         web_ws.DEFAULT_CHUNK_SIZE = READ_AHEAD_BYTES  # type: ignore[attr-defined]
         self._tls = tls
@@ -99,7 +102,7 @@ class Listener:
         except OSError as error:
             _LOG.warning("a link cannot be served", reason=error.strerror or error)
         finally:
-            connection.abort()  # A polite end would wait for the client.
+            connection.abort()  # A graceful close would wait for the client.
         return websocket
 
     async def _on_client_message(self, connection: Connection, message: bytes) -> None:
@@ -113,6 +116,7 @@ class Listener:
             await asyncio.sleep(debt_s)  # The unread messages make TCP slow the client down.
 
     async def _on_wireguard_message(self, connection: Connection, message: bytes) -> None:
-        # A stranger can get a cookie reply, or an initiation for the port's former user.
+        # A client without a key can get a cookie reply, or an initiation for the port's former
+        # user.
         if message.startswith((tls_link.RESPONSE, tls_link.DATA)):
             self._connections.on_wireguard_answer(now(), connection)

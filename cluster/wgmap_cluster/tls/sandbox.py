@@ -1,4 +1,4 @@
-"""Leaves the listener only the system calls with which it carries links: seccomp(2).
+"""Restricts the TLS listener to the system calls that it needs for links: seccomp(2).
 
 The listener has the server's user, because the unit may not change users. That user can read the
 keys, use the admin socket, signal the other processes, and speak for this server in the mesh. So
@@ -17,7 +17,7 @@ import struct
 import termios
 
 from wgmap.errors import ConfigError
-from wgmap_cluster import capabilities
+from wgmap_cluster.runtime import capabilities
 
 # Calls that may have any arguments. Some names exist only on some architectures.
 FREE_CALLS = (
@@ -60,7 +60,7 @@ _COMPARISON = struct.Struct("IIQ8x")  # scmp_arg_cmp: position, operator, value
 
 
 def enter() -> None:
-    """Drop all capabilities and all other system calls, for good. Raises ConfigError."""
+    """Drop all capabilities and install the seccomp filter, irreversibly. Raises ConfigError."""
     try:
         library = ctypes.CDLL("libseccomp.so.2")
     except OSError as error:

@@ -25,7 +25,7 @@ from wgmap.net import unix
 
 READ_TIMEOUT_S = 30.0
 CONNECT_TIMEOUT_S = 3.0  # over TCP, including TLS; then the next server is tried
-MAX_RATE_LIMIT_WAITS = 10  # in one request; each piece of a tenant's policy may need one
+MAX_RATE_LIMIT_WAITS = 10  # in one request; each chunk of a tenant's policy may need one
 MAX_RATE_LIMIT_WAIT_S = 300
 # A change waits for other servers. A revocation takes up to twice the largest staleness limit.
 CHANGE_TIMEOUT_S = 150.0
@@ -95,7 +95,10 @@ Target: TypeAlias = SocketTarget | UrlTarget
 
 
 def url_targets(urls: Iterable[str], ca: Path | None) -> list[UrlTarget]:
-    """Parse ``https://HOST[:PORT][/PATH]``, or raise ConfigError. ``ca`` replaces other CAs."""
+    """Parse API server URLs of the form ``https://HOST[:PORT][/PATH]``. Raises ConfigError.
+
+    With the file ``ca``, TLS trusts only the CAs in that file instead of the system's.
+    """
     try:
         tls = ssl.create_default_context(cafile=ca)
     except OSError as error:
@@ -116,7 +119,7 @@ def url_targets(urls: Iterable[str], ca: Path | None) -> list[UrlTarget]:
 
 
 class Client:
-    """Sends each request on a new connection, to the first of several servers that can serve it.
+    """A client of the admin API, with failover between servers and a connection per request.
 
     Every change can be repeated without harm, so a request goes to the next server even if the
     last one may have received it. All methods raise the WgmapError that matches the response's
@@ -129,9 +132,9 @@ class Client:
         progress: Progress | None = None,
         token: str | Callable[[], str] = "",
     ) -> None:
-        """``targets`` may be the path of an admin socket, which needs no ``token``.
+        """Create a client for API servers, or for an admin socket's path, which needs no token.
 
-        The token of a sign-in is given as a function, because a long command outlives it.
+        The token of a sign-in is given as a function, because it may expire during a long command.
         """
         self.targets: list[Target] = (
             [SocketTarget(targets)] if isinstance(targets, Path) else list(targets)
@@ -141,7 +144,7 @@ class Client:
         self.progress.say(f"waiting for the server at {self.targets[0]}")
 
     def socket_path(self) -> Path:
-        """Return the admin socket; raises ConfigError if the servers are reached over TCP."""
+        """Return the path of the admin socket; raises ConfigError if the client uses TCP."""
         target = self.targets[0]
         if not isinstance(target, SocketTarget):
             raise ConfigError(f"this command runs only on a server; in a browser, open {target}")
@@ -226,14 +229,17 @@ class Client:
 
 
 class _NotConnectedError(UnavailableError):
-    """A server has received nothing of the request."""
+    """The connection failed before the server received any part of the request."""
 
 
 @contextmanager
 def _exchange(
     target: Target, timeout_s: float, method: str, path: str, body: Body, headers: Headers
 ) -> Iterator[http.client.HTTPResponse]:
-    """Send a request to one server, and wait if the token is over its rate limit there."""
+    """Send an HTTP request to one API server, and yield the response.
+
+    After a 429 (rate limit) it waits and retries, unless the body is a stream.
+    """
     if isinstance(target, UrlTarget):
         path = target.base + path
     try:

@@ -1,4 +1,4 @@
-"""Results of diagnostic checks, as ``doctor`` and ``test-alert`` report them."""
+"""Results of diagnostic checks, as the ``doctor`` commands report them."""
 
 from collections.abc import Iterable
 from typing import NamedTuple

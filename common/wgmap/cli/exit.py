@@ -50,7 +50,7 @@ def _discard_unwritable_output() -> None:
 
 @contextmanager
 def _reliable_interrupts() -> Iterator[None]:
-    """Repeat a Ctrl-C that Python has discarded.
+    """Raise a Ctrl-C again if Python has discarded its KeyboardInterrupt.
 
     An exception cannot leave a finalizer or a weak reference's callback, and every import runs one.
     """

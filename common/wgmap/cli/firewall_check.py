@@ -2,7 +2,7 @@
 
 A firewall that denies by default also filters the inside of our tunnels. Each ``Opening`` that a
 daemon needs is tested with a packet, so the check works with any firewall. Its advice has the
-commands of docs/firewalls.md.
+commands of docs/deploy/firewalls.md.
 """
 
 import asyncio
@@ -19,14 +19,14 @@ if TYPE_CHECKING:
     from wgmap.net.iproute import Network
 
 CHECK = "firewall"
-STRANGERS = ip_address("203.0.113.254"), ip_address("2001:db8:ffff::1")  # RFC 5737 and 3849
+EXTERNAL_SOURCES = ip_address("203.0.113.254"), ip_address("2001:db8:ffff::1")  # RFC 5737 and 3849
 
 
 class Opening(NamedTuple):
-    """Packets that the firewall should admit."""
+    """A port or interface that the machine's firewall should open, with sources for a probe."""
 
-    purpose: str  # what they carry
-    senders: Sequence[IPAddress]  # The probe has the first one that is routed to the interface.
+    purpose: str  # the traffic that needs it
+    senders: Sequence[IPAddress]  # The probe's source is the first one routed via the interface.
     port: int = 0  # 0: any
     protocol: str = "udp"
     interface: str | None = None  # None: the underlay
@@ -41,16 +41,20 @@ class Opening(NamedTuple):
 
 
 def neighbours(addresses: Iterable[IPAddress]) -> list[IPAddress]:
-    """Return addresses that differ from these only in the last two bits."""
+    """Return the three other addresses in each address's /30 or /126, as sources for probes."""
     return [type(address)(int(address) ^ bits) for address in addresses for bits in (3, 2, 1)]
 
 
 def check(openings: Iterable[Opening], tunnels: Container[str] = ()) -> list[Finding]:
-    """Test the openings to whose senders there is a route. ``tunnels`` are not the underlay."""
+    """Probe each required port or interface, and report those that the firewall blocks.
+
+    An opening is skipped if there is no route to its senders. ``tunnels`` names the interfaces that
+    do not count as the underlay.
+    """
     try:
         results = asyncio.run(_probe_all(openings, tunnels))
     except WgmapError as error:
-        advice = "compare it with the guide docs/firewalls.md"
+        advice = "compare it with the guide docs/deploy/firewalls.md"
         return [warned(CHECK, f"it cannot be tested: {error}", advice)]
     findings = [_describe_drop(opening) for opening, is_open in results if not is_open]
     if findings or not results:
@@ -70,7 +74,7 @@ async def _probe_all(
 
 
 async def _probe(network: "Network", opening: Opening, tunnels: Container[str]) -> bool | None:
-    """Return whether the packets are admitted, or None if no sender's packet could arrive."""
+    """Return whether the firewall admits a probe packet, or None if no source has a route."""
     from wgmap.net import arrivals  # noqa: PLC0415  # as above
 
     for sender in opening.senders:

@@ -92,7 +92,7 @@ async def ask(
     join_request: Request | ServerRequest,
     port: int | None = None,
 ) -> Answer:
-    """Send a request to the servers, and return their acceptance or refusal.
+    """Send a join request to the map servers, and return their acceptance or refusal.
 
     ``interface`` is the name of the temporary WireGuard interface. ``port`` replaces the port of
     every server. Raises UnavailableError if no server decides, and WireGuardError, NetworkError or
@@ -151,7 +151,7 @@ def _temporary_table(interface: str) -> Iterator[Rules]:
 async def _tls_links(
     wireguard: WireGuardInterface, peers: Iterable[PeerConfig], resolved: Resolved
 ) -> AsyncIterator[None]:
-    """Try a TLS link to each of the interface's peers during the block, and use those that open."""
+    """During the block, carry the join's control tunnel over TLS to each server that connects."""
     from wgmap.net import tls_link  # noqa: PLC0415  # Most joins do not need aiohttp.
 
     wireguard_port = (await wireguard.read()).listen_port
@@ -202,7 +202,7 @@ async def _resolve_servers(invitation: Invitation) -> Resolved:
 async def _with_current_servers(
     invitation: Invitation, endpoints: Iterable[Endpoint]
 ) -> Invitation | None:
-    """Search for the cluster, and return the invitation with the servers that it has now.
+    """Search for the cluster, and return the invitation updated with its current map servers.
 
     Returns None if nothing is found. Raises UnavailableError if the answers contradict each other.
     """
@@ -233,7 +233,10 @@ def _choose_endpoint(endpoints: list[Endpoint], attempt: int) -> Endpoint:
 async def _exchange(
     udp: socket.socket, invitation: Invitation, request: bytes, deadline: float
 ) -> Answer | None:
-    """Ask the servers in turn until one decides. Return the last answer, or None if none came."""
+    """Send the join request to one server after another, until one accepts or refuses it.
+
+    Returns the last answer, or None if no server has answered.
+    """
     loop = asyncio.get_running_loop()
     reassembly = Reassembly()
     answer = None
@@ -252,7 +255,7 @@ async def _exchange(
 
 
 async def _receive(udp: socket.socket, reassembly: Reassembly) -> bytes:
-    """Return the next whole message of any server. Raises OSError."""
+    """Receive and reassemble the next message from any map server. Raises OSError."""
     while True:
         datagram, source = await asyncio.get_running_loop().sock_recvfrom(udp, MAX_DATAGRAM)
         if message := reassembly.add(datagram, source):
@@ -265,7 +268,7 @@ def _no_answer_message(invitation: Invitation) -> str:
     )
     expiry = datetime.fromtimestamp(invitation.expires, UTC)
     return (
-        f"no map server answers at {tried} (UDP). Is that blocked on the way?"
+        f"no map server answers at {tried} (UDP). Does a firewall block that?"
         f" Or the invitation is gone: it was valid until {expiry:%Y-%m-%d %H:%M} UTC."
         " On a server, `wgmap doctor` tests the firewall"
     )

@@ -17,7 +17,7 @@ HIDDEN = "(hidden)"
 
 
 def echo(text: str) -> None:
-    """Print a line on standard output and flush it. Characters that it lacks are escaped."""
+    """Print and flush a line on standard output, escaping characters that its encoding lacks."""
     encoding = getattr(sys.stdout, "encoding", None) or "utf-8"
     text = text.encode(encoding, "backslashreplace").decode(encoding)
     # `use_colour` has decided already, so click must not strip the colours from a pipe.

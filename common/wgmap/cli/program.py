@@ -1,17 +1,19 @@
-"""The click setup that all programs share: global options, exit codes, completion and manual.
+"""The click setup that all programs share: help, global options, exit codes, completion and manual.
 
-A program declares its commands on a ``click.Group``, calls `finalize` once, and calls `run` from
-its ``main``. A command returns its exit code, or None for success, and reports a failure by raising
-a WgmapError.
+A program declares its commands on a `Program`, calls `finalize` once, and calls `run` from its
+``main``. A command returns its exit code, or None for success, and reports a failure by raising a
+WgmapError. The first sentence of a command's docstring is its summary in the list of commands.
 """
 
 import inspect
 import json
 import os
+import re
 import sys
-from collections.abc import Iterator, Sequence
+import textwrap
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 
@@ -23,6 +25,49 @@ from wgmap.errors import ConfigError, ExitCode
 SHELLS = ("bash", "zsh", "fish")
 # The command that opens a file reports its errors, so click must not check the permissions first.
 PATH = click.Path(path_type=Path, readable=False)
+
+
+class Example(NamedTuple):
+    """A command line for the help, and the task that it does."""
+
+    task: str
+    command_line: str
+
+
+class Program(click.Group):
+    """The top-level command of a program. Its help lists the commands by task.
+
+    ``sections`` maps a heading to the names of its commands. Commands that are in no section are
+    listed last, unless they are hidden. ``examples`` is keyed by a command's path without the
+    program's name, such as ``peer set``; the empty key is for the program itself.
+    """
+
+    def __init__(
+        self,
+        *arguments: Any,
+        sections: Mapping[str, Sequence[str]] | None = None,
+        examples: Mapping[str, Sequence[Example]] | None = None,
+        **settings: Any,
+    ) -> None:
+        super().__init__(*arguments, **settings)
+        self.sections = sections or {}
+        self.examples = examples or {}
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # noqa: ARG002
+        """Write each section's commands with their summaries, which begin in one column."""
+        visible = [name for name, command in self.commands.items() if not command.hidden]
+        listed = {name for names in self.sections.values() for name in names}
+        others = [name for name in visible if name not in listed]
+        width = max(map(len, visible))
+        last_heading = "Other commands" if self.sections else "Commands"
+        for heading, names in {**self.sections, last_heading: others}.items():
+            with formatter.section(heading):
+                formatter.write_dl(
+                    [
+                        (name.ljust(width), self.commands[name].get_short_help_str())
+                        for name in names
+                    ]
+                )
 
 
 def global_option(name: str, **settings: Any) -> click.Option:
@@ -58,18 +103,24 @@ def print_result(value: object, text: str, *, indent: int | None = None) -> None
     echo(json.dumps(value, indent=indent) if wants_json() else text)
 
 
-def finalize(program: click.Group, *global_options: click.Option) -> None:
-    """Add ``-h``, ``--version``, ``completion`` and ``manual``, and the global options.
+def finalize(program: Program, *global_options: click.Option) -> None:
+    """Add ``-h``, ``--version``, ``completion`` and ``manual``, the global options and examples.
 
     Call this after the last command has been added, because each command gets the global options.
     """
-    program.epilog = EPILOG
     program.context_settings["help_option_names"] = ["-h", "--help"]
     click.version_option(__version__, message="wgmap %(version)s")(program)
     program.add_command(_completion_command(program))
     program.add_command(_manual_command(program))
     for context in walk(program):
-        context.command.params.extend(global_options)
+        command = context.command
+        command.params.extend(global_options)
+        # click would cut a long summary with "...", but it wraps an explicit one.
+        command.short_help = _first_sentence(command.help or "")
+        if examples := format_examples(context):
+            # \b keeps click from wrapping the lines of a paragraph.
+            command.epilog = f"\b\nExamples:\n{textwrap.indent(examples, '  ')}"
+    program.epilog = f"{program.epilog or ''}\n\n{EPILOG}".lstrip()
 
 
 def run(program: click.Command, arguments: Sequence[str] | None = None) -> int:
@@ -122,6 +173,19 @@ def parameter_help(context: click.Context) -> list[tuple[str, str]]:
     return [record for record in records if record is not None]
 
 
+def format_examples(context: click.Context) -> str:
+    """Return a command's examples as lines of a shell script, or "" if it has none."""
+    program = context.find_root().command
+    assert isinstance(program, Program)
+    examples = program.examples.get(context.command_path.partition(" ")[2], ())
+    return "\n".join(f"# {example.task}\n{example.command_line}" for example in examples)
+
+
+def _first_sentence(text: str) -> str:
+    paragraph = " ".join(inspect.cleandoc(text).partition("\n\n")[0].split())
+    return re.split(r"(?<=\.) ", paragraph, maxsplit=1)[0]
+
+
 def _completion_variable(name: str) -> str:
     """Return the environment variable by which a shell asks a program for completions."""
     return f"_{name.replace('-', '_').upper()}_COMPLETE"
@@ -166,9 +230,15 @@ def _manual_page(context: click.Context) -> str:
     page = ManPage(context.command_path)
     page.version = f"wgmap {__version__}"
     page.date = ""  # A date would make the packages irreproducible.
-    page.short_help = command.get_short_help_str(limit=100)
+    page.short_help = command.get_short_help_str()
     page.synopsis = " ".join(command.collect_usage_pieces(context))
-    page.description = f"{inspect.cleandoc(command.help or '')}\n\n{command.epilog or ''}".strip()
+    paragraphs = [inspect.cleandoc(command.help or "")]
+    if examples := format_examples(context):
+        escaped = examples.replace("\\", r"\e").replace("-", r"\-")
+        paragraphs.append(f"Examples:\n.EX\n{escaped}\n.EE")
+    if context.parent is None:
+        paragraphs.append(EPILOG)
+    page.description = "\n\n".join(paragraphs)
     page.options = parameter_help(context)
     # click-man always names section 1, but administration commands belong in section 8.
     return str(page).replace('"1"', '"8"', 1)

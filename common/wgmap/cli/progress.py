@@ -34,7 +34,7 @@ class Progress:
         self.stop()
 
     def start(self) -> None:
-        """Start drawing after QUIET_S, if standard error is a terminal."""
+        """Start drawing the progress line after QUIET_S, if standard error is a terminal."""
         stream: TextIO | None = sys.stderr  # None if the process was started with it closed
         if stream is not None and stream.isatty() and os.environ.get("TERM") != "dumb":
             self._stopped.clear()
@@ -49,7 +49,7 @@ class Progress:
             self._thread = None
 
     def say(self, text: str) -> None:
-        """Set the text of the line."""
+        """Set the text of the progress line."""
         self.watch(lambda: text)
 
     def count(self, done: int, total: int | None, unit: str) -> None:
@@ -58,7 +58,7 @@ class Progress:
         self.say(f"{done:,}{of_total} {unit}")
 
     def watch(self, describe: Callable[[], str]) -> None:
-        """Take the text from a function, which the background thread calls for every redraw."""
+        """Take the progress text from a function, which is called for every redraw."""
         self._describe = describe
 
     def _draw(self, stream: TextIO) -> None:

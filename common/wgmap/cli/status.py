@@ -11,10 +11,10 @@ MAX_OTHER_PROBLEMS = 3  # More would push the rest of the status off the screen.
 def format_health(
     state: str, summary: str, problems: Sequence[Mapping[str, Any]], subject: str = ""
 ) -> str:
-    """Format the state and the next step on one line, and further problems below it.
+    """Format a health summary: the state and the first problem's fix, then the other problems.
 
     Each problem has the keys ``what`` and ``fix``. ``summary`` already describes the first problem.
-    With a ``subject`` the line begins "SUBJECT is STATE".
+    With a ``subject`` the first line begins "SUBJECT is STATE".
     """
     colour = {"healthy": good, "degraded": warn}.get(state, bad)
     headline = colour(f"{state}: {summary}")

@@ -22,7 +22,7 @@ def restart(unit: str) -> None:
     """Enable a unit and start it afresh, without waiting until it is ready. Raises WgmapError."""
     systemctl("enable", unit)
     systemctl("stop", unit)
-    # A map server is not ready without a quorum, so the caller waits, and can say for what.
+    # A map server is not ready without a quorum, so the caller waits and can report the reason.
     systemctl("start", "--no-block", unit)
 
 

@@ -26,7 +26,7 @@ LARGE_BYTES = 1 << 20  # larger blocks are returned to the system when they are 
 
 @contextmanager
 def importing() -> Iterator[None]:
-    """Collect nothing while a daemon imports its code, and freeze the result.
+    """Disable garbage collection while a daemon imports its modules, then freeze their objects.
 
     Modules never become garbage, and examining them again and again takes a quarter of a start.
     """
@@ -41,7 +41,7 @@ def importing() -> Iterator[None]:
 async def collect(
     every_s: float = INTERVAL_S, full_every: int = 0, max_new: int | None = None
 ) -> NoReturn:
-    """Replace the interpreter's automatic collection until cancelled.
+    """Run garbage collection in place of the interpreter's automatic one, until cancelled.
 
     New objects are collected every ``every_s`` seconds, and also as soon as there are more than
     ``max_new``: each takes a microsecond, and filling a table creates all of them in one second.
@@ -82,7 +82,7 @@ async def trim() -> None:
 
 
 async def _wait(every_s: float, max_new: int | None) -> None:
-    """Sleep for one interval, and meanwhile collect whenever there are too many new objects."""
+    """Sleep for one interval, but collect garbage whenever there are too many new objects."""
     if max_new is None:
         await asyncio.sleep(every_s)
         return
@@ -94,7 +94,10 @@ async def _wait(every_s: float, max_new: int | None) -> None:
 
 
 def _collect_all_if_grown(baseline: int | None) -> int:
-    """Collect everything if there are far more objects than ``baseline``; return the next one."""
+    """Run a full garbage collection if the heap has grown to FULL_GROWTH times ``baseline``.
+
+    Returns the baseline for the next call, as a number of allocated memory blocks.
+    """
     blocks = sys.getallocatedblocks()
     if baseline is None:
         return blocks

@@ -15,6 +15,7 @@ from typing import Any, TextIO
 
 from wgmap.wg.keys import PublicKey
 
+VERBOSE_VARIABLE = "WGMAP_VERBOSE"  # "1" in the environment has the effect of --verbose
 MAX_VALUE = 400  # characters; a longer value loses its middle
 _UNQUOTED = re.compile(r"[A-Za-z0-9_.:/@%+,\[\]<>=-]+")
 _PRIORITIES = ((logging.ERROR, 3), (logging.WARNING, 4), (logging.INFO, 6), (0, 7))
@@ -37,7 +38,14 @@ def setup(
         root.removeHandler(old)
     root.addHandler(handler)
     root.setLevel(logging.WARNING)  # libraries
-    logging.getLogger("wgmap").setLevel(logging.DEBUG if verbose else logging.INFO)
+    debug = verbose or os.environ.get(VERBOSE_VARIABLE) == "1"
+    logging.getLogger("wgmap").setLevel(logging.DEBUG if debug else logging.INFO)
+
+
+def child_environment() -> dict[str, str]:
+    """Return the environment variables that give a child process this process's log level."""
+    debug = logging.getLogger("wgmap").isEnabledFor(logging.DEBUG)
+    return {VERBOSE_VARIABLE: "1"} if debug else {}
 
 
 def _truncate_if_full(file: TextIO, max_bytes: int) -> bool:

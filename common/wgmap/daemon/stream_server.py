@@ -32,9 +32,10 @@ class StreamServer:
         *,
         evicts: bool = False,
     ) -> None:
-        """Clients beyond ``max_clients`` are closed at once; ``buffer_bytes`` limits read-ahead.
+        """Create a server for up to ``max_clients``, with ``buffer_bytes`` of read-ahead for each.
 
-        A server that ``evicts`` closes its oldest client instead, so nobody can keep the places.
+        When it is full, it closes each new connection at once. With ``evicts`` it closes the oldest
+        one instead, so that idle clients lock nobody out.
         """
         self._evicts = evicts
         self._handler = handler
@@ -70,7 +71,7 @@ class StreamServer:
         self._server = None
 
     def _evict_oldest(self) -> None:
-        """Make room for one client. An evicted one stays in the list until its task has ended."""
+        """Disconnect the oldest client to admit a new one. It stays listed until its task ends."""
         staying = [task for task in self._clients if not task.cancelling()]
         if len(staying) >= self._max_clients:
             staying[0].cancel()

@@ -27,6 +27,6 @@ def notify(*states: str) -> bool:
 
 
 def watchdog_interval_s() -> float:
-    """Return the seconds between two ``WATCHDOG=1``: a third of the timeout, at most 10."""
+    """Return the seconds between keepalives to systemd's watchdog: 1/3 of its timeout, up to 10."""
     watchdog_us = os.environ.get("WATCHDOG_USEC", "")
     return min(MAX_INTERVAL_S, int(watchdog_us) / 3e6) if watchdog_us.isdigit() else MAX_INTERVAL_S

@@ -2,7 +2,7 @@
 
 In each iteration asyncio tries to accept as many clients as its ``backlog`` argument says. Without
 a free descriptor every attempt fails, logs a traceback and sets its own retry timer: hundreds of
-lines a second and a fifth of a processor (Python 3.11). With a backlog of ``ACCEPT_BATCH`` it
+lines a second and a fifth of a CPU (Python 3.11). With a backlog of ``ACCEPT_BATCH`` it
 retries once a second. ``set_backlog`` then gives the kernel the real backlog.
 
 A server that must see each socket before asyncio gets it calls ``accept`` instead.
@@ -80,7 +80,7 @@ def set_backlog(listeners: Iterable[socket.socket], backlog: int = BACKLOG) -> N
 async def close(server: asyncio.Server) -> None:
     """Close a server without TLS, after each accepted client has reached ``connection_made``.
 
-    That takes asyncio two turns of the loop, and a plain ``close`` between them leaks the socket.
+    That takes asyncio two loop iterations, and a plain ``close`` between them leaks the socket.
     """
     for listener in server.sockets:
         asyncio.get_running_loop().remove_reader(listener.fileno())

@@ -1,8 +1,8 @@
-"""A fair queue: its senders are served in hierarchical round robin, and the largest one loses.
+"""A fair queue: hierarchical round robin between senders, and eviction from the longest backlog.
 
 An item is a tuple that begins with its sender, from the general to the particular, such as
-``(network, source, destination)``. The networks take turns, and within a network's turns its
-sources do. So a machine that invents sources gains nothing at the cost of another network.
+``(network, source, destination)``. The networks are served in round robin, and so are the sources
+within each network. So a machine that spoofs sources gains nothing at the cost of another network.
 """
 
 from collections.abc import Hashable, Iterator, Mapping
@@ -18,11 +18,11 @@ _COUNT = attrgetter("count")  # A flood causes searches, which a lambda would sl
 class _Node:
     key: Hashable = None
     count: int = 0  # of the items that begin with the path to this node
-    children: dict[Hashable, "_Node"] = field(default_factory=dict)  # the next first
+    children: dict[Hashable, "_Node"] = field(default_factory=dict)  # in round-robin order
 
 
 class FairQueue(Generic[Item]):
-    """A set of tuples of the same length. It iterates in their order of arrival."""
+    """A set of equally long tuples, dequeued in round robin. It iterates in order of arrival."""
 
     def __init__(self) -> None:
         self._root = _Node()
@@ -38,7 +38,7 @@ class FairQueue(Generic[Item]):
         return iter(self._items)
 
     def count(self, beginning: tuple[Hashable, ...]) -> int:
-        """Return the number of items with a beginning, which may be a whole item."""
+        """Return how many queued items start with ``beginning``, which may be a whole item."""
         node = self._root
         for key in beginning:
             if key not in node.children:
@@ -47,7 +47,7 @@ class FairQueue(Generic[Item]):
         return node.count
 
     def add(self, item: Item) -> bool:
-        """Add an item behind the others of its sender, and return whether it is new."""
+        """Enqueue an item behind the others of its sender, and return whether it is new."""
         if item in self._items:
             return False
         self._items[item] = None
@@ -73,12 +73,12 @@ class FairQueue(Generic[Item]):
             node = child
 
     def take(self) -> Item:
-        """Remove and return the oldest item of the next sender. The set must not be empty."""
+        """Dequeue the oldest item of the next sender in turn. The queue must not be empty."""
         path = []
         node = self._root
         while node.children:
             key = next(iter(node.children))
-            node.children[key] = node.children.pop(key)  # Its next turn comes last.
+            node.children[key] = node.children.pop(key)  # Move it to the end of the round.
             path.append(key)
             node = node.children[key]
         item = cast("Item", tuple(path))
@@ -86,9 +86,10 @@ class FairQueue(Generic[Item]):
         return item
 
     def first_of_largest(self, exempt: Mapping[Hashable, int] | None = None) -> Item:
-        """Return the oldest item of the top-level senders with the most. The set must not be empty.
+        """Return the oldest item of the top-level senders with the longest backlog, for eviction.
 
-        ``exempt`` has, for some of those senders, a number of items that do not count.
+        The queue must not be empty. ``exempt`` has, for some of those senders, a number of items
+        that do not count.
         """
         senders = self._root.children
         if exempt:
@@ -99,7 +100,10 @@ class FairQueue(Generic[Item]):
         return next(item for item in self._items if senders[item[0]].count == most)
 
     def last_of_largest(self) -> Item:
-        """Return the newest item of the sender that has the most. The set must not be empty."""
+        """Return the newest item of the sender with the longest backlog, for eviction.
+
+        The queue must not be empty.
+        """
         path = []
         node = self._root
         while node.children:

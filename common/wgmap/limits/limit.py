@@ -7,14 +7,14 @@ from wgmap.limits.token_bucket import Rate, RateLimiter
 
 
 class Reserve(NamedTuple):
-    """The last ``tokens`` of the total burst, which only senders within the rate ``quiet`` get."""
+    """The ``tokens`` of a shared token bucket that only senders below the rate ``quiet`` get."""
 
     tokens: int
     quiet: Rate
 
 
 class Limit:
-    """Allows events within the rate of ``each`` sender, and within the ``total`` rate of all.
+    """A two-level rate limit: a token bucket for ``each`` sender, and one for the ``total``.
 
     A sender's excess is not charged to the total, so one sender cannot stop the others. Many busy
     senders together can, unless there is a ``reserve``.
@@ -27,7 +27,10 @@ class Limit:
         self._reserved = reserve.tokens if reserve else 0
 
     def allows(self, sender: Hashable, now: float) -> bool:
-        """Count an event, and return whether it is allowed. For an address, pass ``source_of``."""
+        """Count a sender's event, and return whether both its own and the total limit allow it.
+
+        If senders are IP addresses, pass the key that ``sources.source_of`` returns.
+        """
         if not self._each.allows(sender, now):
             return False
         is_quiet = self._quiet is not None and self._quiet.allows(sender, now)

@@ -19,7 +19,7 @@ PORTS_PER_BLOCK = 256
 def source_of(
     address: IPAddress, prefix_length: int = CUSTOMER_PREFIX, *, port: int | None = None
 ) -> bytes:
-    """Return the key of a sender: its IPv4 address, or its IPv6 prefix of one of the lengths above.
+    """Return a sender's rate-limit key: its IPv4 address, or its IPv6 prefix of the given length.
 
     An IPv4-mapped address counts as IPv4. With ``port``, the key names that source's port block.
     """

@@ -61,7 +61,11 @@ class RateLimiter:
         return max(0.0, refill_s + cost * self.interval_s - self._burst_s)
 
     def _choose_bucket(self, key: Hashable, now: float) -> Hashable:
-        """Return ``key`` if the full table has it or can make room, else None: the shared key."""
+        """Return the key of the token bucket to use while the table of buckets is full.
+
+        That is ``key`` if it has a bucket, or if removing refilled buckets makes room for one.
+        Otherwise it is None, the key of the bucket that all new senders share.
+        """
         if key in self._full_at:
             return key
         if now >= self._next_sweep_at:
@@ -79,8 +83,8 @@ class Unlimited(RateLimiter):
         super().__init__(inf, 0)
 
     def allows(self, key: Hashable, now: float, cost: int = 1, *, reserve: int = 0) -> bool:  # noqa: ARG002
-        """Return True."""
+        """Return True, because there is no rate limit."""
         return True
 
     def charge(self, key: Hashable, now: float, cost: int) -> None:
-        """Do nothing."""
+        """Do nothing, because there is no token bucket to charge."""

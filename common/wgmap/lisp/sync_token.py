@@ -66,20 +66,23 @@ class SyncToken(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """The report on a traced Map-Request. Times are seconds since its arrival; None: never."""
+    """A map server's timings for a traced lookup, in seconds since the Map-Request arrived.
+
+    They say when it notified the destination, and when that host acknowledged. None means never.
+    """
 
     index: int  # of the log
     notified: float | None
     acknowledged: float | None
 
     def xtr(self) -> XtrId:
-        """Return the report as the xTR-ID and Site-ID of a message."""
+        """Encode the timings of a traced lookup as the xTR-ID and Site-ID of a Map-Notify."""
         times = _micros(self.notified) + _micros(self.acknowledged)
         return XtrId(self.index.to_bytes(8) + times, TRACED.to_bytes(4) + bytes(4))
 
     @classmethod
     def of(cls, xtr: XtrId) -> Self | None:
-        """Read a report from the xTR-ID and Site-ID of a Map-Notify; None if it is not a report."""
+        """Read a traced lookup's timings from xTR-ID and Site-ID; None if they hold other data."""
         if int.from_bytes(xtr.site_id[:4]) != TRACED:
             return None
         return cls(

@@ -1,4 +1,4 @@
-"""Tests whether this host's packet filters let a packet in, whichever program has written them.
+"""Tests whether this host's firewall accepts an inbound packet, whichever program manages it.
 
 A probe is written to a temporary TUN, and a redirect makes it arrive on the interface under test.
 A raw socket gets it only if it has passed all chains of the hooks prerouting and input. The probe
@@ -31,7 +31,7 @@ _SYN = 0x5002  # a header of five words, and the flag
 async def is_admitted(
     network: Network, interface: str, source: IPAddress, target: Endpoint, protocol: str
 ) -> bool:
-    """Return whether the first packet of a connection gets from an interface to a local endpoint.
+    """Probe whether the firewall accepts a new connection from an interface to a local endpoint.
 
     The port 0 stands for an unused UDP port. Raises NetworkError or UnavailableError.
     """

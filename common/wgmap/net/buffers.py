@@ -1,4 +1,4 @@
-"""Socket buffers beyond the host's limits, where the process is allowed to have them.
+"""Sets socket buffer sizes, above the kernel's sysctl limits if the process is privileged.
 
 Exceeding net.core.rmem_max or wmem_max requires CAP_NET_ADMIN in the initial user namespace, which
 root in an unprivileged container lacks. A smaller buffer only drops more packets of a burst, so the
@@ -19,12 +19,12 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def set_receive_buffer(sock: socket.socket, size: int) -> None:
-    """Ask for a receive buffer of ``size`` bytes."""
+    """Set a socket's receive buffer to ``size`` bytes, or to the most that the host allows."""
     _set_buffer(sock, _SO_RCVBUFFORCE, socket.SO_RCVBUF, size)
 
 
 def set_send_buffer(sock: socket.socket, size: int) -> None:
-    """Ask for a send buffer of ``size`` bytes."""
+    """Set a socket's send buffer to ``size`` bytes, or to the most that the host allows."""
     _set_buffer(sock, _SO_SNDBUFFORCE, socket.SO_SNDBUF, size)
 
 
@@ -52,7 +52,7 @@ def _copy_descriptor(pidfd: int, descriptor: int) -> int:
 
 
 def _enlarge_if_udp(descriptor: int, size: int) -> bool:
-    """Close the descriptor, and return False if its UDP socket keeps a smaller buffer."""
+    """Enlarge a UDP socket's receive buffer and close the descriptor; False if it stays smaller."""
     try:
         sock = socket.socket(fileno=descriptor)
     except OSError:

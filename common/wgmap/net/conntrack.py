@@ -1,4 +1,4 @@
-"""Adds and deletes tracked connections. Constants: linux/netfilter/nfnetlink_conntrack.h."""
+"""Adds and deletes conntrack entries. Constants: linux/netfilter/nfnetlink_conntrack.h."""
 
 import errno
 import socket
@@ -45,19 +45,19 @@ _LABEL_BYTES = 16
 
 
 class Connection(NamedTuple):
-    """The ends of a TCP connection, before any NAT."""
+    """The client and server endpoints of a TCP connection, before any NAT."""
 
     client: Endpoint
     server: Endpoint
 
 
 def label_mask(label: int) -> bytes:
-    """Return the kernel's form of a connection's label, from 0 to 127."""
+    """Return the kernel's bit mask for a conntrack label from 0 to 127."""
     return (1 << label).to_bytes(_LABEL_BYTES, sys.byteorder)
 
 
 def add_established(connections: Iterable[Connection], label: int | None = None) -> None:
-    """Track open TCP connections, unless they have an entry in any direction. Raises NetworkError.
+    """Add conntrack entries for open TCP connections that have none. Raises NetworkError.
 
     The kernel stores a ``label`` only while some rule sets labels.
     """
@@ -81,7 +81,10 @@ def add_established(connections: Iterable[Connection], label: int | None = None)
 
 
 def delete_picked_up(is_chosen: Callable[[Connection], bool]) -> None:
-    """Delete the chosen TCP connections whose handshake was not tracked. Raises NetworkError."""
+    """Delete TCP conntrack entries that were picked up midstream, without seeing the handshake.
+
+    Only those that ``is_chosen`` selects are deleted. Raises NetworkError.
+    """
     with _connect() as kernel:
         for entry in kernel.ask(netlink.request(_GET, netlink.NLM_F_DUMP, _ALL_FAMILIES)):
             body = entry[len(_HEADER) :]
@@ -93,7 +96,10 @@ def delete_picked_up(is_chosen: Callable[[Connection], bool]) -> None:
 
 
 def delete_opened(connections: Iterable[Connection]) -> None:
-    """Delete these TCP connections, if their entry has the same client. Raises NetworkError."""
+    """Delete the conntrack entries of these TCP connections. Raises NetworkError.
+
+    An entry stays if it records the opposite direction, with client and server swapped.
+    """
     with _connect() as kernel:
         for connection in connections:
             header = bytes((FAMILIES[connection.client.address.version], 0, 0, 0))
@@ -107,7 +113,7 @@ def delete_opened(connections: Iterable[Connection]) -> None:
 
 
 def delete_from(source: IPv4Address) -> None:
-    """Delete the connections that an address has opened. Raises NetworkError."""
+    """Delete the conntrack entries whose original source is an address. Raises NetworkError."""
     address = netlink.attribute(_CTA_IP_V4_SRC, source.packed)
     query = _nest(_CTA_TUPLE_ORIG, _nest(_CTA_TUPLE_IP, address))
     query += _nest(_CTA_FILTER, netlink.u32_attribute(_CTA_FILTER_ORIG_FLAGS, _BY_SOURCE))
@@ -122,7 +128,7 @@ def delete_from(source: IPv4Address) -> None:
 
 
 def flush() -> None:
-    """Delete all connections of this network namespace. Raises NetworkError."""
+    """Delete all conntrack entries of this network namespace. Raises NetworkError."""
     with _connect() as kernel:
         kernel.ask(netlink.request(_DELETE, netlink.NLM_F_ACK, _HEADER))
 

@@ -19,7 +19,7 @@ class NetworkError(WgmapError):
 
 @contextmanager
 def named_errors(operation: str) -> Iterator[None]:
-    """Turn an OSError, which says only why a call failed, into a NetworkError that names it."""
+    """Convert an OSError into a NetworkError that also names the failed operation."""
     try:
         yield
     except OSError as error:
@@ -27,7 +27,7 @@ def named_errors(operation: str) -> Iterator[None]:
 
 
 class suppress_errno:  # noqa: N801  # like contextlib.suppress
-    """A context manager that ends its block quietly at a NetworkError with one errno."""
+    """A context manager that suppresses a NetworkError with the given errno."""
 
     def __init__(self, code: int) -> None:
         self._code = code

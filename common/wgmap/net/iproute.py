@@ -1,4 +1,4 @@
-"""The links, addresses, routes, rules and redirects of a network namespace, with pyroute2."""
+"""Manages interfaces, addresses, routes, policy rules and tc redirects, with pyroute2."""
 
 import asyncio
 import errno
@@ -59,9 +59,9 @@ _RULE_EVENTS = rtnl.RTMGRP_IPV4_RULE | rtnl.RTMGRP_IPV6_RULE
 
 
 def route_protocol(event: netlink.Frame) -> int | None:
-    """Return the protocol of the route that an event is about; None for all other events.
+    """Return the routing protocol (RTPROT_*) in a netlink route event; None for other events.
 
-    The event is not decoded, because a routing daemon can cause thousands a second.
+    The rest is not decoded, because a routing daemon can cause thousands of events a second.
     """
     is_route = event.kind in {rtnl.RTM_NEWROUTE, rtnl.RTM_DELROUTE}
     if is_route and len(event.body) > _ROUTE_PROTOCOL_OFFSET:
@@ -97,7 +97,7 @@ class ChangeListener:
         self.socket.close()
 
     async def wait(self) -> None:
-        """Return after the next change, or when events were lost. Raises NetworkError."""
+        """Wait for a link, address or route change, or for lost events. Raises NetworkError."""
         loop = asyncio.get_running_loop()
         with _network_errors("listening to changes", {errno.ENOBUFS, errno.EPROTO}):
             while True:
@@ -108,7 +108,7 @@ class ChangeListener:
 
 
 class Network:
-    """The network namespace of the thread that enters it; use as ``async with Network()``.
+    """Netlink access to the entering thread's network namespace: ``async with Network()``.
 
     Every method raises NetworkError with the kernel's errno.
     """
@@ -130,19 +130,19 @@ class Network:
 
     @property
     def port(self) -> int:
-        """The netlink port in the events that our own requests cause."""
+        """The netlink port ID that marks the events caused by our own requests."""
         port: int = self._netlink.getsockname()[0]
         return port
 
     def changes(self) -> ChangeListener:
-        """Start listening for changes."""
+        """Return a listener for netlink events about links, addresses and routes."""
         return ChangeListener()
 
     async def _dump(self, start: Callable[[], Awaitable[AsyncIterator[Any]]]) -> list[Any]:
         """Return the messages of a dump, and retry if the table changed meanwhile.
 
         The kernel runs one dump per socket at a time (EBUSY), and a cancelled dump occupies the
-        socket until its rest has been read.
+        socket until it has been read to its end.
         """
         async with self._dump_lock:
             for delay_s in DUMP_RETRY_DELAYS_S:
@@ -190,7 +190,7 @@ class Network:
         )
 
     async def add_link(self, interface: str, kind: str) -> None:
-        """Create an interface of a kind, unless the name is taken."""
+        """Create an interface of a link type, such as ``wireguard``, unless the name is taken."""
         with _network_errors(f"create {interface}", {errno.EEXIST}):
             await self._netlink.link("add", ifname=interface, kind=kind)
 
@@ -220,7 +220,7 @@ class Network:
     # Redirects
 
     async def set_redirect(self, redirect: Redirect) -> None:
-        """Create or replace our filter on an interface. An error names missing kernel modules."""
+        """Create or replace our tc redirect filter. An error names missing kernel modules."""
         index = self.index(redirect.interface)
         message = tc.definition(redirect, index, self._target_index(redirect))
         with _network_errors("tc qdisc, which needs the kernel module sch_ingress", {errno.EEXIST}):
@@ -230,7 +230,7 @@ class Network:
                 pass
 
     async def has_redirect(self, redirect: Redirect) -> bool:
-        """Return whether a redirect is in place. It is not after its target was recreated."""
+        """Return whether a tc redirect is installed. Recreating its target interface breaks it."""
         index = self.index(redirect.interface)
         target_index = self._target_index(redirect)
 
@@ -247,7 +247,7 @@ class Network:
     # Rules
 
     async def rules(self) -> list[Rule]:
-        """Return the policy rules of all programs, without selectors that ``Rule`` lacks."""
+        """Return all policy routing rules (``ip rule``), without selectors that ``Rule`` lacks."""
         messages = []
         with _network_errors("list rules"):
             for family in FAMILIES.values():
@@ -255,12 +255,12 @@ class Network:
         return [_parse_rule(message) for message in messages]
 
     async def add_rule(self, rule: Rule) -> None:
-        """Add a policy rule unless it exists."""
+        """Add a policy routing rule unless it exists."""
         with _network_errors(f"add rule {rule.priority}", {errno.EEXIST}):
             await self._netlink.rule("add", **_rule_fields(rule))
 
     async def delete_rule(self, rule: Rule) -> None:
-        """Delete a policy rule if it exists."""
+        """Delete a policy routing rule if it exists."""
         with _network_errors(f"delete rule {rule.priority}", {errno.ENOENT}):
             await self._netlink.rule("del", **_rule_fields(rule))
 
@@ -359,7 +359,7 @@ class Network:
         return bool(changed or obsolete)
 
     async def replace_route(self, route: Route) -> None:
-        """Create a route, or replace the route with the same identity."""
+        """Create a route, or replace the one with the same ``Route.identity``."""
         with _network_errors(f"route {route.prefix}"):
             await self._netlink.route("replace", **self._route_fields(route))
 

@@ -1,4 +1,4 @@
-"""Reads the routes over the host's links: where they lead, and whether the link works.
+"""Reads the host's own routes, with each one's output interface and its carrier state.
 
 A host may have a million routes, and pyroute2 takes 0.2 ms for each. So the kernel leaves out those
 of routing daemons, and the others are decoded here. Constants are those of linux/rtnetlink.h.
@@ -32,7 +32,7 @@ _RTMSG = struct.Struct("=BB2xBBxBI")  # family, prefix length, table, protocol, 
 
 
 class LinkRoute(NamedTuple):
-    """A route of the host."""
+    """A route in the host's routing table, with its output interface and carrier state."""
 
     prefix: IPNetwork
     link: int  # its index; 0 if the route has several
@@ -58,7 +58,7 @@ def read(limit: int) -> list[LinkRoute]:
 
 
 def look_up(address: IPAddress, mark: int = 0) -> LinkRoute | None:
-    """Return the route of packets with a mark, whoever has made it, or None if they have none."""
+    """Look up the kernel's route to an address for packets with an fwmark, or return None."""
     body = _RTMSG.pack(FAMILIES[address.version], address.max_prefixlen, 0, 0, 0, _RTM_F_FIB_MATCH)
     body += netlink.attribute(_RTA_DST, address.packed)
     body += netlink.attribute(_RTA_MARK, mark.to_bytes(4, sys.byteorder))

@@ -174,11 +174,11 @@ class Netlink:
         self._sequence = 0
 
     def set_send_buffer(self, size: int) -> None:
-        """Make room for requests of up to ``size`` bytes."""
+        """Enlarge the socket's send buffer for requests of up to ``size`` bytes."""
         set_send_buffer(self._socket, size)
 
     def filter_dumps(self) -> None:
-        """Have the kernel list only the objects that match the request of a dump."""
+        """Enable strict checking, so that the kernel filters each dump by its request."""
         self._socket.setsockopt(SOL_NETLINK, NETLINK_GET_STRICT_CHK, 1)
 
     def ask(self, *messages: bytes) -> list[bytes]:

@@ -1,4 +1,4 @@
-"""The packets that nftables' statement ``log group`` copies to a program.
+"""Receives the packets that nftables' ``log group`` statement copies to userspace (NFLOG).
 
 Constants have the names of linux/netfilter/nfnetlink_log.h.
 """
@@ -31,7 +31,7 @@ _PACKET_HEADER = struct.Struct("!2xBx")  # hook
 
 
 class Logged(NamedTuple):
-    """A packet, and the rule that has copied it."""
+    """A packet received through NFLOG, with the hook and log prefix of the rule that copied it."""
 
     hook: int
     prefix: str  # of the rule
@@ -39,12 +39,15 @@ class Logged(NamedTuple):
 
 
 def group_of(interface: str) -> int:
-    """Return the group for the filter of an interface. Several agents may share a namespace."""
+    """Return the number of the NFLOG group to which an interface's nftables rules copy packets.
+
+    It is a hash of the interface's name, so that several agents can share a network namespace.
+    """
     return zlib.crc32(interface.encode()) & 0xFFFF
 
 
 class PacketLog(socket.socket):
-    """The only reader of a group, in the calling thread's network namespace."""
+    """The netlink socket that reads one NFLOG group, in the calling thread's network namespace."""
 
     def __init__(self) -> None:
         """Open the socket, which stays empty until ``subscribe``. Raises NetworkError."""
@@ -55,7 +58,7 @@ class PacketLog(socket.socket):
         self.is_subscribed = False
 
     def subscribe(self, group: int, max_bytes: int) -> None:
-        """Bind to a group. Packets are cut to ``max_bytes``. Raises NetworkError."""
+        """Bind to an NFLOG group. Packets are truncated to ``max_bytes``. Raises NetworkError."""
         operation = f"log group {group}, which needs the kernel module nfnetlink_log"
         with named_errors(operation):
             self.send(_bind_request(group, max_bytes))  # The kernel answers within this call.
@@ -68,7 +71,7 @@ class PacketLog(socket.socket):
         self.is_subscribed = True
 
     def take(self) -> Iterator[Logged]:
-        """Yield the packets of one datagram.
+        """Read one netlink datagram, and yield the logged packets in it.
 
         Raises BlockingIOError if there is none, and OSError with ENOBUFS after an overflow.
         """

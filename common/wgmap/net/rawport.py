@@ -31,7 +31,7 @@ _IPV4_SOURCE = slice(12, 16)  # in the IPv4 header (RFC 791, section 3.1)
 _IPV4_DESTINATION = slice(16, 20)
 _IPV4_IHL_MASK = 0x0F  # the header's length in words of 4 bytes
 _IP_PKTINFO = 8
-_ANCILLARY_BYTES = 64  # room for an IPV6_PKTINFO
+_ANCILLARY_BYTES = 64  # enough for an IPV6_PKTINFO
 # These BPF instructions load the offset of the UDP header into the register X. An IPv4 raw socket
 # receives the IP header too, and an IPv6 raw socket does not.
 _LOAD_UDP_OFFSET = {
@@ -69,7 +69,7 @@ def open_raw(
 
 
 def open_on_interface(interface: str, port: int, receive_buffer: int) -> socket.socket:
-    """Open a socket for all IPv6 messages to a port that arrive on an interface. Raises OSError."""
+    """Open a raw socket for all IPv6 UDP datagrams to a port on one interface. Raises OSError."""
     program = [
         _LOAD_UDP_OFFSET[socket.AF_INET6],
         (_LOAD_BYTE, 0, 0, _UDP_HEADER.size),  # This refuses a packet that has no message.
@@ -98,10 +98,10 @@ def _discard_unfiltered(sock: socket.socket) -> None:
 def _build_filter(
     family: socket.AddressFamily, port: int, types: Collection[int]
 ) -> list[Instruction]:
-    """Return a BPF program that checks the port, the message's first byte and the length.
+    """Return a BPF program that accepts UDP datagrams to a port whose first byte is in ``types``.
 
-    A raw socket gets the whole packet whatever its UDP header says, so a false length would evade a
-    firewall's limit on it.
+    The UDP length field must be correct too. A raw socket gets the whole packet whatever that field
+    says, so a false value would evade a firewall's limit on the length.
     """
     count = len(types)
     return [
@@ -122,7 +122,7 @@ def _build_filter(
 
 
 def receive(sock: socket.socket) -> Received:
-    """Return the next message. Raises OSError, or BlockingIOError if there is none."""
+    """Read the next UDP message from a raw socket. Raises OSError, or BlockingIOError if none."""
     data, ancillary, _, sender = sock.recvmsg(_MAX_DATAGRAM, _ANCILLARY_BYTES)
     source: IPAddress
     destination: IPAddress

@@ -83,14 +83,17 @@ async def resolve(endpoints: Iterable[HostPort]) -> Resolved:
 
 
 class Resolver:
-    """Looks up names in the background. However often a name is requested, lookups are paced."""
+    """Resolves DNS names in the background, with a rate limit on the lookups of each name."""
 
     def __init__(
         self,
         on_answer: Callable[[str, Addresses], None],
         look_up: Callable[[str], Awaitable[Addresses]] = lookup,
     ) -> None:
-        """``on_answer`` gets each name with its addresses, which are empty after a failure."""
+        """Create a DNS resolver that passes each name and its addresses to ``on_answer``.
+
+        After a failure there are no addresses.
+        """
         self._on_answer = on_answer
         self._look_up = look_up
         self._requests = asyncio.Queue[str]()
@@ -104,7 +107,7 @@ class Resolver:
             self._requests.put_nowait(name)
 
     async def run(self) -> None:
-        """Serve the requests until cancelled."""
+        """Resolve the requested DNS names until cancelled."""
         async with asyncio.TaskGroup() as lookups:
             while True:
                 lookups.create_task(self._serve(await self._requests.get()))

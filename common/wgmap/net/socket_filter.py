@@ -69,7 +69,7 @@ def bind_to_interface(
     there, and any user can choose its source (IP_FREEBIND). The filter sees the real device, which
     is loopback, or for a multicast copy the packet type. Accepted connections inherit the filter.
 
-    The program ``then`` judges the packets that pass.
+    The BPF program ``then`` filters the packets that these checks accept.
     """
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, interface.encode())
     replace_program(sock, then)

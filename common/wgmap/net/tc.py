@@ -60,7 +60,7 @@ class FilterMessage(tcmsg):  # type: ignore[misc]
 
 
 def selector(redirect: Redirect, index: int) -> Any:
-    """Return the message that selects our filter on the interface with this index."""
+    """Return a netlink message that identifies our tc redirect filter on an interface."""
     message = FilterMessage()
     message["index"] = index
     message["parent"] = _INGRESS if redirect.is_ingress else _EGRESS
@@ -70,7 +70,7 @@ def selector(redirect: Redirect, index: int) -> Any:
 
 
 def definition(redirect: Redirect, index: int, target_index: int | None) -> Any:
-    """Return the message that creates or replaces the filter."""
+    """Return the netlink message that creates or replaces the tc filter for a redirect."""
     program = _program(redirect)
     options = [
         ["TCA_BPF_OPS_LEN", len(program)],
@@ -84,7 +84,7 @@ def definition(redirect: Redirect, index: int, target_index: int | None) -> Any:
 
 
 def matches(message: Any, redirect: Redirect, target_index: int | None) -> bool:
-    """Return whether a message of a dump describes this redirect."""
+    """Return whether a tc filter from a netlink dump implements this redirect."""
     if message.get_attr("TCA_KIND") != "bpf":
         return False
     program = message.get_nested("TCA_OPTIONS", "TCA_BPF_OPS")

@@ -33,7 +33,7 @@ class TcpSocket(NamedTuple):
 
 
 def read() -> Iterator[TcpSocket]:
-    """Yield the sockets of all users that have a ``State``. Raises NetworkError."""
+    """Yield all users' TCP sockets that listen or can still carry data. Raises NetworkError."""
     states = {f"{state:02X}": state for state in State}
     for path in filter(Path.exists, _TABLES):
         with named_errors(str(path)):

@@ -54,7 +54,7 @@ class WebSocket(Protocol):
         """Return the next message, which may say that the connection has ended."""
 
     async def send_bytes(self, data: bytes) -> None:
-        """Send a binary message, after waiting for room."""
+        """Send a binary message, after waiting for space in the send buffer."""
 
 
 def is_wireguard(message: bytes) -> bool:
@@ -64,7 +64,7 @@ def is_wireguard(message: bytes) -> bool:
 
 
 def open_wireguard_socket(source: IPv4Address, wireguard_port: int) -> socket.socket:
-    """Open a UDP socket that talks only to the interface's port on loopback. Raises OSError."""
+    """Open a UDP socket connected to the local WireGuard's port on loopback. Raises OSError."""
     udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
     try:
         udp.bind((str(source), 0))
@@ -85,7 +85,7 @@ async def carry(
     before_delivery: Callable[[bytes], Awaitable[None]] = _pass_all,
     before_sending: Callable[[bytes], Awaitable[None]] = _pass_all,
 ) -> None:
-    """Copy messages both ways, until the WebSocket ends or brings one that is not WireGuard's.
+    """Relay between the WebSocket and WireGuard, until EOF or a message that is not WireGuard's.
 
     ``before_delivery`` sees each message for the interface, and ``before_sending`` each one from
     it.
@@ -124,10 +124,10 @@ async def _send_from_interface(
 
 
 class _CookieRetry:
-    """Repeats an initiation at once when a server under load demands a cookie.
+    """Retransmits a WireGuard handshake initiation at once when a loaded server demands a cookie.
 
-    WireGuard would wait 5 s. In that time an initiation of the server can arrive over UDP, which
-    takes the tunnel off its link.
+    WireGuard would wait 5 s. In that time the server's own initiation can arrive over UDP, and
+    WireGuard would then roam from the TLS connection to that UDP endpoint.
     """
 
     def __init__(self, websocket: WebSocket, server: bytes) -> None:
@@ -159,12 +159,12 @@ async def run(  # noqa: PLR0913  # Only tests name a port.
     fwmark: int = 0,
     port: int = PORT,
 ) -> NoReturn:
-    """Open a link to a server, and carry the tunnel at ``wireguard_port`` until it ends.
+    """Carry a control tunnel to a map server over a TLS WebSocket, until the connection ends.
 
-    ``host`` is the server's DNS name or address, and ``address`` the known address of it. The proxy
-    in ``https_proxy``, if any, gets only ``host``. ``on_open`` gets the endpoint on loopback that
-    now leads to the server, whose control key is ``key``. Raises UnavailableError, which says why
-    the link failed or ended.
+    ``wireguard_port`` is the local interface's UDP port. ``host`` is the server's DNS name or
+    address, and ``address`` its known address. The proxy in ``https_proxy``, if any, gets only
+    ``host``. ``on_open`` gets the endpoint on loopback that now leads to the server, whose control
+    key is ``key``. Raises UnavailableError, which says why the connection failed or ended.
     """
     proxy = None if urllib.request.proxy_bypass(host) else urllib.request.getproxies().get("https")
     if proxy is None and address is None:
@@ -204,7 +204,7 @@ async def run(  # noqa: PLR0913  # Only tests name a port.
 async def _demand_upgrade(
     request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType
 ) -> aiohttp.ClientResponse:
-    """Refuse any other response. aiohttp would follow a redirect, which anybody can forge."""
+    """Reject any HTTP response but a WebSocket upgrade: aiohttp would follow a forged redirect."""
     response = await send(request)
     if response.status != HTTPStatus.SWITCHING_PROTOCOLS:
         response.close()

@@ -16,7 +16,7 @@ _UCRED = struct.Struct("3i")
 
 
 class Credentials(NamedTuple):
-    """``struct ucred`` of unix(7)."""
+    """The PID, UID and GID of the process at the other end of a unix socket (``struct ucred``)."""
 
     pid: int
     uid: int
@@ -62,7 +62,10 @@ def connect(path: Path, timeout_s: float | None) -> socket.socket:
 
 
 def peer_credentials(connection: socket.socket) -> Credentials:
-    """Return the process that has called connect() or listen() at the other end. Raises OSError."""
+    """Return PID, UID and GID of the process at the other end of a unix socket. Raises OSError.
+
+    That is the process that has called connect() or listen() there.
+    """
     data = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size)
     return Credentials(*_UCRED.unpack(data))
 

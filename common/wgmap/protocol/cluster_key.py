@@ -20,7 +20,10 @@ _SUCCESSOR_LABEL = b"wgmap next cluster key"
 
 
 class ClusterKey(NamedTuple):
-    """A public key of the chain. Numbers rise along the chain, and jump after a restore."""
+    """A public key by which hosts recognise their cluster of map servers, with a serial number.
+
+    The number rises with each key rotation, and jumps when the cluster is restored from a backup.
+    """
 
     number: Annotated[int, Meta(gt=0, le=MAX_NUMBER)]
     public: Annotated[bytes, Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)]
@@ -54,24 +57,27 @@ class ClusterKey(NamedTuple):
 
 
 class Link(NamedTuple):
-    """A key of the chain, with the signature of its predecessor."""
+    """One step of key rotation: a cluster key, signed by its predecessor."""
 
     key: ClusterKey
     signature: bytes
 
     @classmethod
     def make(cls, predecessor_secret: bytes, key: ClusterKey) -> Self:
-        """Sign a key as the successor of the key with this private key."""
+        """Sign a new cluster key with the private key of its predecessor."""
         return cls(key, sign(predecessor_secret, _succession(key)))
 
     def follows(self, predecessor: ClusterKey) -> bool:
-        """Return whether a key has named this one as its successor."""
+        """Return whether ``predecessor`` has signed this cluster key as its successor."""
         is_later = self.key.number > predecessor.number
         return is_later and predecessor.has_signed(_succession(self.key), self.signature)
 
 
 def sign(secret: bytes, message: bytes) -> bytes:
-    """Return the signature of a message, which must begin with a label of its purpose."""
+    """Sign a message with the cluster's private key (Ed25519), and return the signature.
+
+    The message must begin with a label that names its purpose.
+    """
     return Ed25519PrivateKey.from_private_bytes(secret).sign(message)
 
 

@@ -1,4 +1,4 @@
-"""Grants: the connections that the hosts of a prefix may open at one receiver (ADR 25).
+"""Grants: ACL entries for the connections that a prefix may open at one receiver (ADR 25).
 
 A map server derives them from the policy, and sends them in each record. They travel and are stored
 as text, with one word for each grant::
@@ -18,7 +18,7 @@ from typing import NamedTuple, Self
 from wgmap.addresses import IPNetwork
 
 NOTHING = ""
-# The grants of a peer that was met while there was no policy.
+# The grants of a peer that was looked up while there was no policy.
 EVERYTHING = "* *,reply *,to=0.0.0.0/0 *,to=::/0"
 MAX_GRANTS = 256  # in one direction of a pair
 
@@ -42,7 +42,7 @@ class Service(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """Read one of the forms in the module's docstring. Raises ValueError."""
+        """Parse a service, such as ``tcp/22``, ``icmp`` or ``ip/47``. Raises ValueError."""
         if text in ("*", "icmp"):
             return cls(ICMP if text == "icmp" else ANY_PROTOCOL)
         match = _SERVICE.fullmatch(text)
@@ -63,7 +63,7 @@ class Service(NamedTuple):
 
     @property
     def has_ports(self) -> bool:
-        """Whether only some ports of the protocol are meant."""
+        """Whether the service covers only some ports of its protocol."""
         return self.low > 0
 
     def covers(self, other: "Service") -> bool:
@@ -94,7 +94,7 @@ def _protocol_number(text: str, number: str | None, range_end: str | None) -> in
 
 
 class Grant(NamedTuple):
-    """The permission to open connections to one service, or to reply from it."""
+    """An ACL entry: the permission to open connections to one service, or to reply from it."""
 
     service: Service
     source: IPNetwork | None = None  # the part of the record's prefix; None: all of it
@@ -104,7 +104,7 @@ class Grant(NamedTuple):
 
     @classmethod
     def parse(cls, word: str) -> Self:
-        """Read one word. Raises ValueError."""
+        """Parse one grant, such as ``tcp/22,from=10.1.2.0/25``. Raises ValueError."""
         match = _GRANT.fullmatch(word)
         if match is None:
             raise ValueError(f"{word!r:.80} is not a grant")
@@ -120,7 +120,7 @@ class Grant(NamedTuple):
 
 @lru_cache(maxsize=256)
 def parse_grants(text: str) -> tuple[Grant, ...]:
-    """Return the grants in a text. A word of a later version grants nothing."""
+    """Parse space-separated grants. A grant in the syntax of a later version allows nothing."""
     grants = []
     for word in text.split()[: 2 * MAX_GRANTS]:
         with suppress(ValueError):
@@ -129,7 +129,10 @@ def parse_grants(text: str) -> tuple[Grant, ...]:
 
 
 def common_grants(first: str, second: str) -> str:
-    """Return grants that allow only what both texts allow, and possibly less."""
+    """Return the grants (ACL entries) that are in both lists; the list ``*`` contains all.
+
+    Grants are compared as text, so those that overlap only partly are left out.
+    """
     if EVERYTHING in (first, second):
         return second if first == EVERYTHING else first
     others = set(second.split())

@@ -58,7 +58,7 @@ _IPV4_MAPPED = 0xFFFF << 32  # ::ffff:0:0/96 (RFC 4291, section 2.5.5.2)
 
 
 class Reflection(NamedTuple):
-    """The content of an answer: the probe's source as the server saw it, and the server's time."""
+    """The answer to a NAT probe: the public endpoint that the server saw, and the server's time."""
 
     endpoint: Endpoint
     time: int  # seconds since 1970
@@ -66,7 +66,7 @@ class Reflection(NamedTuple):
 
 
 class Proof(NamedTuple):
-    """A peer's evidence, for one map server, that it receives packets at an endpoint."""
+    """Evidence that a peer receives packets at an endpoint: a map server's cookie, echoed to it."""
 
     endpoint: Endpoint
     salt: bytes  # from which the probe's nonce was derived
@@ -130,7 +130,7 @@ def read(data: bytes, nonce: bytes) -> Reflection | None:
 
 
 def encode_proofs(proofs: Iterable[Proof]) -> bytes:
-    """Encode proofs as the Authentication Data of a Map-Register."""
+    """Encode NAT probes' cookies and endpoints as the Authentication Data of a Map-Register."""
     return b"".join(
         _PROOF.pack(_to_ipv6(endpoint.address).to_bytes(16), endpoint.port, salt, cookie)
         for endpoint, salt, cookie in proofs
@@ -138,7 +138,10 @@ def encode_proofs(proofs: Iterable[Proof]) -> bytes:
 
 
 def decode_proofs(data: bytes) -> list[Proof]:
-    """Decode the result of ``encode_proofs``. Raises ValueError, also above MAX_PROOFS."""
+    """Decode NAT probes' cookies and endpoints from the Authentication Data of a Map-Register.
+
+    Raises ValueError, also if there are more than MAX_PROOFS.
+    """
     if len(data) % _PROOF.size or len(data) > MAX_PROOFS * _PROOF.size:
         raise ValueError(f"{len(data)} bytes are not up to {MAX_PROOFS} proofs")
     return [

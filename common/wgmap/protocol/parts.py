@@ -1,8 +1,8 @@
-"""Long messages in control tunnels, which travel in parts and never in IP fragments (ADR 29).
+"""Fragmentation and reassembly of long control messages, in place of IP fragments (ADR 29).
 
 The kernel has one store for the fragments of all senders, and any of them can keep it full. So a
 sender passes each message through ``split``, and a receiver each datagram through a ``Reassembly``,
-in which every sender has a share.
+in which every sender has a quota.
 
 A part names its message by a digest. A sender therefore keeps no state, and the parts of a repeated
 message fill the gaps of its earlier copies. An old part can complete no other message, so nothing
@@ -36,12 +36,12 @@ MAX_HELD = 4 * MAX_HELD_PER_TENANT
 
 
 def packet_count(size: int) -> int:
-    """Return the size of a message in packets of PACKET_BYTES, at least 1. Prices use this unit."""
+    """Return how many packets it takes to send a control message of ``size`` bytes, at least 1."""
     return 1 if size <= PACKET_BYTES else ceil(size / CONTENT_BYTES)
 
 
 def split(message: bytes, packet_bytes: int = SMALL_PACKET_BYTES) -> list[bytes]:
-    """Return the datagrams that carry a message: itself if it fits one packet, else its parts."""
+    """Return the datagrams that carry a message: itself if it fits one packet, else fragments."""
     if len(message) <= packet_bytes:
         return [message]
     digest = _digest(message)
@@ -64,7 +64,7 @@ class _MessageId(NamedTuple):
     part_count: int
 
     def shares(self) -> tuple[tuple[Hashable, int], ...]:
-        """Return the owner and limit of each share that the message takes, the narrowest first."""
+        """Return owner and limit of each reassembly quota for the message, narrowest first."""
         return (
             ((self.tenant, self.sender), MAX_HELD_PER_SENDER),
             (self.tenant, MAX_HELD_PER_TENANT),
@@ -74,7 +74,7 @@ class _MessageId(NamedTuple):
 
 @dataclass(slots=True)
 class _Share:
-    """The incomplete messages of a sender, of a tenant, or of all."""
+    """The incomplete messages in one reassembly quota: of a sender, of a tenant, or in total."""
 
     # The one that has got no part for the longest time comes first.
     messages: OrderedDict[_MessageId, None] = field(default_factory=OrderedDict)
@@ -82,10 +82,10 @@ class _Share:
 
 
 class Reassembly:
-    """Puts messages together. ``len()`` counts the parts that it holds.
+    """Reassembles long control messages from fragments. ``len()`` counts the buffered fragments.
 
-    A new part is never refused. A full share loses its own stalest message instead, which to the
-    protocols is packet loss. The counters are ``parts_evicted`` and ``parts_malformed``.
+    A new fragment is never refused. A full quota evicts its own stalest message instead, which
+    looks like packet loss. The counters are ``parts_evicted`` and ``parts_malformed``.
     """
 
     def __init__(self, counters: Counter[str] | None = None) -> None:
@@ -97,7 +97,7 @@ class Reassembly:
         return sum(map(len, self._contents.values()))
 
     def add(self, datagram: bytes, sender: Hashable, tenant: int = 0) -> bytes | None:
-        """Return the message that a datagram is or completes, and otherwise None.
+        """Add a datagram; return the complete message, or None while fragments are missing.
 
         ``sender`` must be authentic, such as the source address in a control tunnel.
         """
@@ -130,7 +130,10 @@ class Reassembly:
         return message
 
     def _charge_part(self, message_id: _MessageId) -> None:
-        """Count a new part in its shares. The narrowest makes room first, which spares others."""
+        """Count a new fragment against the buffer quotas of its sender, its tenant and the total.
+
+        An exceeded quota evicts its stalest message. The sender's comes first, to spare others.
+        """
         for owner, limit in message_id.shares():
             share = self._shares[owner]
             share.messages[message_id] = None
@@ -140,7 +143,7 @@ class Reassembly:
                 self._counters["parts_evicted"] += self._remove(next(iter(share.messages)))
 
     def _remove(self, message_id: _MessageId) -> int:
-        """Forget a message, and return how many of its parts were held."""
+        """Discard a message's buffered fragments, and return their number."""
         held = len(self._contents.pop(message_id))
         for owner, _ in message_id.shares():
             share = self._shares[owner]

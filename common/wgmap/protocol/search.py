@@ -13,7 +13,7 @@ ports, and drops these message types::
    |                 Content, and a tag (128 bits)                 |  AES-256-GCM-SIV
    +---------------------------------------------------------------+
 
-The cipher's key is derived from the asker's public cluster key, so a stranger can neither ask nor
+The cipher's key is derived from the asker's public cluster key, so an outsider can neither ask nor
 read. A query's content is an offset (16 bits), padded so that no answer is longer. An answer's
 content is one of two pages:
 
@@ -61,7 +61,7 @@ _HEADER = struct.Struct(f"!B3xI{NONCE_BYTES}s")
 _LINK = struct.Struct(f"!I{KEY_BYTES}s{SIGNATURE_BYTES}s")
 _POSITION = struct.Struct(f"!{_DIGEST_BYTES}sHH")  # the list's hash and length, and the offset
 _CONTENT_BYTES = QUERY_BYTES - _HEADER.size - _TAG_BYTES
-_PIECE_BYTES = _CONTENT_BYTES - len(_SERVERS_PAGE) - _POSITION.size - SIGNATURE_BYTES
+_CHUNK_BYTES = _CONTENT_BYTES - len(_SERVERS_PAGE) - _POSITION.size - SIGNATURE_BYTES
 MAX_LINKS_PER_PAGE = (_CONTENT_BYTES - len(_LINKS_PAGE)) // _LINK.size
 _SERVER_LIST = msgspec.msgpack.Decoder(
     Annotated[tuple[InvitedServer, ...], Meta(min_length=1, max_length=MAX_SERVERS)]
@@ -69,14 +69,14 @@ _SERVER_LIST = msgspec.msgpack.Decoder(
 
 
 class Query(NamedTuple):
-    """A question for the successors of a key or, if it has none, for the list of servers."""
+    """A host's query for newer cluster keys than its own or, if none, the current map servers."""
 
     key: ClusterKey
     nonce: bytes
     offset: int = 0  # in the encoded list of servers
 
     def encode(self) -> bytes:
-        """Return the datagram, which has QUERY_BYTES."""
+        """Encode the search query as an encrypted datagram, padded to QUERY_BYTES."""
         return self.seal(QUERY, self.offset.to_bytes(2).ljust(_CONTENT_BYTES, b"\0"))
 
     def header(self, kind: int) -> bytes:
@@ -84,12 +84,12 @@ class Query(NamedTuple):
         return _HEADER.pack(kind, self.key.number, self.nonce)
 
     def seal(self, kind: int, content: bytes) -> bytes:
-        """Return the datagram of this query or of its answer, with the given content."""
+        """Encrypt ``content``, and return it as the datagram of this query or of its answer."""
         header = self.header(kind)
         return header + self._cipher().encrypt(self.nonce, content, header)
 
     def unseal(self, kind: int, data: bytes) -> bytes | None:
-        """Return the content of what ``seal`` has returned, or None for any other datagram."""
+        """Decrypt a datagram that ``seal`` has made; return None for any other datagram."""
         try:
             return self._cipher().decrypt(self.nonce, data[_HEADER.size :], self.header(kind))
         except InvalidTag:
@@ -103,7 +103,7 @@ class Query(NamedTuple):
 
 
 def read_query(data: bytes, find_key: Callable[[int], ClusterKey | None]) -> Query | None:
-    """Decode a query; return None unless its sender knows a key that ``find_key`` has by number."""
+    """Decrypt a search query; return None unless ``find_key`` knows its cluster key."""
     if len(data) != QUERY_BYTES:
         return None
     kind, number, nonce = _HEADER.unpack_from(data)
@@ -115,20 +115,23 @@ def read_query(data: bytes, find_key: Callable[[int], ClusterKey | None]) -> Que
 
 
 def answer_with_links(query: Query, successors: Iterable[Link]) -> bytes:
-    """Encode the answer that has the first successors of the asker's key."""
+    """Encode an answer with the next cluster keys after the querier's, each one signed."""
     page = islice(successors, MAX_LINKS_PER_PAGE)
     links = b"".join(_LINK.pack(*link.key, link.signature) for link in page)
     return query.seal(ANSWER, _LINKS_PAGE + links)
 
 
 def answer_with_servers(query: Query, secret: bytes, servers: Sequence[InvitedServer]) -> bytes:
-    """Encode the answer to a query with the current key, whose private key is ``secret``."""
+    """Encode a signed page of the list of map servers, as the answer to a host's search query.
+
+    The query must name the cluster's current key, whose private key is ``secret``.
+    """
     listing = msgspec.msgpack.encode(servers)
     digest = blake2s(listing, digest_size=_DIGEST_BYTES).digest()
     position = _POSITION.pack(digest, len(listing), query.offset)
-    piece = listing[query.offset : query.offset + _PIECE_BYTES]
-    signature = sign(secret, _SERVERS_LABEL + query.header(QUERY) + position + piece)
-    return query.seal(ANSWER, _SERVERS_PAGE + position + signature + piece)
+    chunk = listing[query.offset : query.offset + _CHUNK_BYTES]
+    signature = sign(secret, _SERVERS_LABEL + query.header(QUERY) + position + chunk)
+    return query.seal(ANSWER, _SERVERS_PAGE + position + signature + chunk)
 
 
 # --------------------------------------------------------------------------------- a host's side
@@ -142,15 +145,16 @@ class Found(NamedTuple):
 
 
 class ForkError(Exception):
-    """Two endpoints have shown different successors of one key. The message is for the user.
+    """A search for the map servers got conflicting key rotations from two endpoints.
 
-    One of them has the private key and is not the cluster. Nothing tells a host which one.
+    One endpoint is an impostor with an old private cluster key, such as a removed server, and the
+    host cannot tell which. The message is for the user.
     """
 
 
 @dataclass(slots=True, eq=False)
 class _Conversation:
-    """The pages received from one endpoint. Its methods raise ValueError for an invalid page."""
+    """The key chain and server list received from one endpoint. Invalid pages raise ValueError."""
 
     endpoint: Endpoint
     chain: list[ClusterKey]  # from the host's own key on
@@ -177,21 +181,21 @@ class _Conversation:
             self.chain.append(link.key)
 
     def _read_servers(self, query: Query, page: bytes) -> None:
-        piece_start = _POSITION.size + SIGNATURE_BYTES
+        chunk_start = _POSITION.size + SIGNATURE_BYTES
         position = page[: _POSITION.size]
-        signature = page[_POSITION.size : piece_start]
-        piece = page[piece_start:]
-        signed = _SERVERS_LABEL + query.header(QUERY) + position + piece
-        if len(page) < piece_start or not query.key.has_signed(signed, signature):
+        signature = page[_POSITION.size : chunk_start]
+        chunk = page[chunk_start:]
+        signed = _SERVERS_LABEL + query.header(QUERY) + position + chunk
+        if len(page) < chunk_start or not query.key.has_signed(signed, signature):
             raise ValueError("a list without the key's signature")
         digest, length, offset = _POSITION.unpack(position)
         if offset != len(self.listing):
-            raise ValueError("another piece than was asked for")
+            raise ValueError("another chunk than was requested")
         if offset and digest != self.digest:  # The list has changed between two pages.
             self.listing = b""
             return
         self.digest = digest
-        self.listing += piece
+        self.listing += chunk
         if len(self.listing) >= length:
             servers = _SERVER_LIST.decode(self.listing)
             for server in servers:
@@ -200,7 +204,7 @@ class _Conversation:
 
 
 class Search:
-    """One search at several endpoints, without I/O.
+    """One search for the cluster's current servers, at several endpoints. No I/O.
 
     The caller sends ``queries`` at once and then every RESEND_S, passes answers to ``on_answer``,
     and takes the ``result`` at ``ends_at``.
@@ -217,7 +221,11 @@ class Search:
         endpoints: Iterable[Endpoint],
         random_bytes: Callable[[int], bytes],
     ) -> None:
-        """``key`` is the latest that the host knows. ``random_bytes`` must be unpredictable."""
+        """Prepare a search for the cluster's current map servers at these endpoints.
+
+        ``key`` is the latest cluster key that the host knows. ``random_bytes`` must be
+        unpredictable.
+        """
         self.ends_at = now + WINDOW_S
         self.is_answered = False
         self._latest_end = now + MAX_SEARCH_S
@@ -234,7 +242,7 @@ class Search:
         return [(asked.endpoint, query.encode()) for asked, query in self._pending.values()]
 
     def on_answer(self, now: float, data: bytes) -> list[tuple[Endpoint, bytes]]:
-        """Process any datagram, and return the query that continues its conversation, if any."""
+        """Process a received datagram, and return the next query to that endpoint, if any."""
         header = data[: _HEADER.size]
         if header not in self._pending or len(data) > QUERY_BYTES:
             return []
@@ -254,11 +262,11 @@ class Search:
         return [(conversation.endpoint, self._ask(conversation).encode())]
 
     def result(self) -> Found | None:
-        """Return the servers that the latest of all keys has signed, or None. Raises ForkError.
+        """Return the newest cluster key and the list of map servers that it signed, or None.
 
-        A key with a successor is known to a former server, so its list counts for nothing, even if
-        the successor's list has not arrived. A longer chain proves nothing by itself, because a
-        former server can sign as many keys as it likes.
+        A list signed by an older key is never used, because a removed server knows that key. If two
+        endpoints' key chains conflict, ForkError is raised: the longer one need not be the true
+        one, because a removed server can sign as many keys as it likes.
         """
         if not self._conversations:
             return None

@@ -14,7 +14,7 @@ from wgmap.protocol.search import QUERY_BYTES, RESEND_S, Found, Search
 
 
 async def find_cluster(key: ClusterKey, endpoints: Iterable[Endpoint]) -> Found | None:
-    """Ask control ports for the cluster's current servers; None if none tells. Raises ForkError."""
+    """Query control ports for the current map servers; None without an answer. Raises ForkError."""
     search = Search(now(), key, endpoints, os.urandom)
     await _run_search(search)
     return search.result()

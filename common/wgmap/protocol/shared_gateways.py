@@ -47,29 +47,30 @@ class Ports(NamedTuple):
 
 
 def ports_of(slot: int) -> Ports:
-    """Return the ports of a slot."""
+    """Return the three UDP ports of the tenant that has this slot number on a shared gateway."""
     first = FIRST_PORT + PORTS_PER_SLOT * slot
     return Ports(first, first + 1, first + 2)
 
 
 class TenantKeys(NamedTuple):
-    """The private keys of a tenant's group and members."""
+    """A tenant's private keys on a shared gateway: its gateway key, and a control key per seat."""
 
     gateway: PrivateKey
     control: dict[int, PrivateKey]  # by seat
 
 
 def derive_keys(own: PrivateKey, other: PublicKey) -> TenantKeys:
-    """Derive a tenant's keys. Raises ValueError if ``other`` is a point of low order.
+    """Derive a tenant's private keys on a shared gateway from a Diffie-Hellman exchange.
 
-    A machine passes the gateway's private key and the tenant's salt. The enrolling server passes
-    the throwaway key, whose public half is the salt, and the gateway's public key.
+    A gateway machine passes the shared gateway's private key and the tenant's salt. The enrolling
+    server passes a throwaway key, whose public half is that salt, and the shared gateway's public
+    key. Raises ValueError if ``other`` is a point of low order.
     """
     return TenantKeys(*_derive(own, other, "tenant"))
 
 
 class CertifiedKeys(NamedTuple):
-    """The private keys behind the certificates of a signed tenant's group and members."""
+    """The private keys on a shared gateway whose public halves a signed tenant's CA certifies."""
 
     gateway: PrivateKey  # in place of the one in ``TenantKeys``
     holders: dict[int, PrivateKey]  # by seat
@@ -78,10 +79,11 @@ class CertifiedKeys(NamedTuple):
 def derive_certified_keys(
     own: PrivateKey, other: PublicKey, signer: bytes, instance_id: int
 ) -> CertifiedKeys:
-    """Derive a signed tenant's further keys like ``derive_keys``, with the signer's own salt.
+    """Derive the private keys that a signed tenant's CA certifies on a shared gateway.
 
-    A server that lists another signer or none, and a tenant that copies another's salt, make the
-    machines derive keys that no device and no host accepts.
+    This is a Diffie-Hellman exchange between gateway and CA, bound to the CA's key and the tenant's
+    number. If a server lists another CA or none, or a tenant copies another's salt, the gateway
+    therefore derives keys that no device and no host accepts.
     """
     return CertifiedKeys(*_derive(own, other, f"signer {signer.hex()} of {instance_id}"))
 
@@ -99,7 +101,7 @@ def _derive(
 
 
 class ListedMember(Struct, frozen=True, omit_defaults=True):
-    """The peer as which the machine in one seat serves a tenant."""
+    """The peer identity with which one machine of a shared gateway serves a tenant."""
 
     seat: int
     control_key: str  # public, to compare with the derived one
@@ -108,7 +110,7 @@ class ListedMember(Struct, frozen=True, omit_defaults=True):
 
 
 class ListedTenant(Struct, frozen=True, omit_defaults=True):
-    """A tenant that the machines must serve."""
+    """A tenant that a shared gateway must serve, as the map servers list it."""
 
     id: Identifier  # of this enrolment; it outlives a new name, and is never used again
     name: str
@@ -133,12 +135,15 @@ class TenantList(Struct, frozen=True):
 
     @property
     def slots(self) -> tuple[int, ...]:
-        """The slots of these tenants."""
+        """The slot numbers that the listed tenants occupy."""
         return tuple(tenant.slot for tenant in self.tenants)
 
 
 class TenantBytes(Struct, frozen=True):
-    """A tenant's bytes since the start of an epoch. "In" is towards the machine."""
+    """A tenant's byte counters on one machine of a shared gateway. "In" is towards the machine.
+
+    ``epoch`` changes whenever the counters restart from zero.
+    """
 
     epoch: Identifier  # changes whenever these counters start again from zero
     gateway_in: ByteCount = 0
@@ -150,7 +155,7 @@ class TenantBytes(Struct, frozen=True):
 
 
 class SeatReport(Struct, frozen=True, forbid_unknown_fields=True):
-    """A machine's periodic report to any one server. The keys are the IDs of listed tenants."""
+    """A shared gateway machine's periodic report of traffic and problems, keyed by tenant ID."""
 
     problems: Annotated[dict[str, str], Meta(max_length=SLOTS)] = {}  # why one is not served
     counters: Annotated[dict[str, TenantBytes], Meta(max_length=2 * SLOTS)] = {}
@@ -159,10 +164,10 @@ class SeatReport(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def tenants_path(gateway: str, seat: int) -> str:
-    """Return the path of the ``TenantList``. With its ETag in If-None-Match, 304 means the same."""
+    """Return the API path that one machine of a shared gateway polls for its list of tenants."""
     return f"{seat_path(gateway, seat)}/tenants"
 
 
 def seat_path(gateway: str, seat: int) -> str:
-    """Return the path for a ``SeatReport``."""
+    """Return the API path to which one machine of a shared gateway posts its ``SeatReport``."""
     return f"/v1/gateways/{gateway}/seats/{seat}"

@@ -183,7 +183,7 @@ async def _connect(interface: str) -> Connection | None:
 
 
 async def _adopt(interface: str) -> Connection | None:
-    """Connect and check that the process answers; return None if it is absent or exiting."""
+    """Connect to a running wireguard-go and check that it answers; None if absent or exiting."""
     connection = await _connect(interface)
     if connection is None:
         return None

@@ -90,10 +90,10 @@ class Connection:
         return None
 
     async def wait_for_late_reply(self, *, take: bool) -> bytearray | None:
-        """Finish reading the reply that ``ask_now`` left, so that the connection is free again.
+        """Finish reading a reply that ``ask_now`` stopped waiting for, to free the connection.
 
         With ``take`` the reply is returned, if there is one. Otherwise it is kept for the caller
-        that it belongs to. Raises as ``ask`` does.
+        that sent the request. Raises OSError or IncompleteReadError.
         """
         if self._partial_reply is not None:
             try:
@@ -168,7 +168,7 @@ class UserspaceInterface:
         return self._pid
 
     async def configure(self, config: InterfaceConfig) -> None:
-        """See ``WireGuardInterface.configure``. A refused change has the errno EINVAL."""
+        """Apply a change. Raises WireGuardError, with EINVAL if wireguard-go refuses it."""
         port = config.listen_port
         if port and _is_port_in_use(port) and (await self.read()).listen_port != port:
             raise WireGuardError(self._name, errno.EADDRINUSE, f"cannot listen on port {port}")
@@ -176,7 +176,7 @@ class UserspaceInterface:
             self._check_reply(await self._ask(uapi.encode(config)))
 
     def begin(self, config: InterfaceConfig) -> Awaitable[None] | None:
-        """See ``WireGuardInterface.begin``."""
+        """Apply a change, synchronously if possible. See ``WireGuardInterface.begin``."""
         if self._closed or self._lock.locked() or config.listen_port:
             return self.configure(config)
         with _uapi_errors(self._name):
@@ -200,7 +200,7 @@ class UserspaceInterface:
             raise WireGuardError(self._name, code, "the change was refused")
 
     async def read(self) -> InterfaceState:
-        """See ``WireGuardInterface.read``."""
+        """Return the interface's settings and all its peers. Raises WireGuardError."""
         with _uapi_errors(self._name):
             reply = await self._ask(uapi.GET)
             if len(reply) <= MAX_INLINE_STATE_BYTES:
@@ -208,11 +208,11 @@ class UserspaceInterface:
             return await asyncio.to_thread(uapi.parse_state, self._name, reply, self._peer_cache)
 
     async def read_settings(self) -> InterfaceState:
-        """See ``WireGuardInterface.read_settings``."""
+        """Return the interface's key, port and fwmark, without peers. Raises WireGuardError."""
         return replace(await self.read(), peers={})
 
     async def dump(self) -> uapi.UapiDump:
-        """See ``WireGuardInterface.dump``."""
+        """Return a snapshot of all peers that parses each only on demand. Raises WireGuardError."""
         with _uapi_errors(self._name):
             reply = await self._ask(uapi.GET)
             if len(reply) <= MAX_INLINE_DUMP_BYTES:
@@ -220,12 +220,12 @@ class UserspaceInterface:
             return await asyncio.to_thread(uapi.parse_dump, self._name, reply)
 
     async def close(self) -> None:
-        """See ``WireGuardInterface.close``."""
+        """Close the connection to wireguard-go. The interface and its tunnels stay up."""
         self._closed = True
         self._connection.close()
 
     async def _ask(self, request: bytes, *, was_sent: bool = False) -> bytearray:
-        """Return the reply to a request; ``was_sent`` says that ``ask_now`` has sent it."""
+        """Send a request to wireguard-go, unless it ``was_sent``, and return the reply."""
         async with self._lock:
             if self._closed:
                 raise WireGuardError(self._name, errno.EBADF, "the device was closed")

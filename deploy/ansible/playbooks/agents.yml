@@ -23,11 +23,25 @@
   serial: "{{ agent_batch | default('20%') }}"
   tags: [agents]
   tasks:
-    - name: Apply the changes
-      ansible.builtin.include_role:
-        name: wgmap.rollout.agent
-        tasks_from: apply
-      when: agent_unit.is_outdated | default(false)
+    # Ansible ends the playbook if all hosts of a batch fail, and a batch may be one customer's host.
+    # So a host fails only in the next play.
+    - name: Apply the changes, and put off a failure
+      when: agent_unit.is_outdated | default(false) is true
+      ignore_unreachable: true
+      block:
+        - name: Apply the changes
+          ansible.builtin.include_role:
+            name: wgmap.rollout.agent
+            tasks_from: apply
+
+        - name: Fail if the host was not reached
+          ansible.builtin.fail:
+            msg: "{{ inventory_hostname }} was not reached during its restart; deploy again"
+          when: agent_restart is unreachable or agent_status is unreachable
+      rescue:
+        - name: Remember the failure
+          ansible.builtin.set_fact:
+            agent_restart_failure: "{{ ansible_failed_result.msg | default('the restart has failed') }}"
 
 - name: Set up the members of groups
   hosts: agents
@@ -35,6 +49,11 @@
   gather_facts: false
   tags: [agents]
   tasks:
+    - name: Stop a host whose restart has failed
+      ansible.builtin.fail:
+        msg: "{{ agent_restart_failure }}"
+      when: agent_restart_failure is defined
+
     - name: Set up or remove the gateway and VRRP
       ansible.builtin.include_role:
         name: wgmap.rollout.agent

@@ -1,5 +1,5 @@
 ---
-# Tells the shared gateways and the monitoring of a changed set of servers, and of their certificates.
+# Updates the list of servers and their certificates on the shared gateways and in the monitoring.
 - name: Collect the API's certificates
   hosts: map_servers
   gather_facts: false

@@ -1,5 +1,5 @@
 ---
-# Brings up everything that the inventory has. A second run changes nothing.
+# Deploys everything in the inventory. A second run changes nothing.
 - name: Bring up the map servers
   import_playbook: servers.yml
 
@@ -9,7 +9,7 @@
 - name: Bring up the monitoring
   import_playbook: monitoring.yml
 
-# Customers' machines come last, so that their faults keep nothing of the operator's from coming up.
+# Customers' machines come last, so that their faults cannot block the operator's own machines.
 - name: Bring up the agents
   import_playbook: agents.yml
 

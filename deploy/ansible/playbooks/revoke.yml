@@ -1,6 +1,6 @@
 ---
 # Revokes an agent for good: -e peer=NAME, and -e tenant=TENANT if several have that name. Ends
-# when every server has applied it, or says which have not. In a signed tenant it marks the ledger.
+# when every server has applied it, or says which have not. A signed tenant's ledger records it.
 - name: Set the common facts
   import_playbook: facts.yml
 

@@ -73,7 +73,7 @@
         name: wgmap.rollout.shared_gateway
         tasks_from: upgrade
 
-# Customers' machines come last, so that none can keep a release from the operator's.
+# Customers' machines come last, so that none can block the upgrade of the operator's own.
 # An unreachable agent drops out here, and does not stop the upgrade of the others.
 - name: Fetch the release for the agents
   hosts: agents

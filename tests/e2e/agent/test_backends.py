@@ -22,7 +22,7 @@ async def skip_unless_chosen(backend: Backend) -> None:
         pytest.skip(f"agents of this machine take WireGuard from: {chosen.name}")
 
 
-async def test_first_contact_in_both_families(backend: Backend, tmp_path: Path) -> None:
+async def test_first_contact_works_over_ipv4_and_ipv6(backend: Backend, tmp_path: Path) -> None:
     await skip_unless_chosen(backend)
     async with fleet(tmp_path, 0) as bed:
         link = bed.a1.namespace.ip("-d", "link", "show", bed.a1.data)

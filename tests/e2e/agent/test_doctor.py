@@ -80,7 +80,7 @@ def hidden_network(lab: Lab) -> Iterator[None]:
 
 @contextmanager
 def other_vpn(lab: Lab) -> Iterator[None]:
-    """Route the overlay elsewhere, by a rule that the agent's cannot get in front of."""
+    """Route the overlay to another VPN, by an ip rule that the agent's rule cannot precede."""
     agent = lab.file.agents[0]
     script = "ip route add 10.66.0.0/16 dev other0 table 52; ip rule add lookup 52 priority 1"
     with other_link(lab, script):
@@ -94,7 +94,7 @@ def other_vpn(lab: Lab) -> Iterator[None]:
 
 @contextmanager
 def narrow(lab: Lab, mtu: int = 1300) -> Iterator[None]:
-    """Drop large packets on the path, without an ICMP error."""
+    """Create an MTU black hole: drop large packets on the path, without an ICMP error."""
     server = lab.file.servers[0]
     set_mtu = partial(lab.run, server.netns, "ip", "link", "set", server.underlay_port, "mtu")
     set_mtu(str(mtu))
@@ -139,28 +139,28 @@ def found(lab: Lab, number: int = 0, verdict: str = "fail") -> list[Finding]:
     ],
     ids=["port", "other VPN", "hidden network", "MTU"],
 )
-def test_what_is_wrong_is_named(lab: Lab, fault: Fault, check: str, detail: str) -> None:
+def test_doctor_names_each_injected_fault(lab: Lab, fault: Fault, check: str, detail: str) -> None:
     with fault(lab):
         [finding] = found(lab)
     assert (finding.check, detail in finding.detail) == (check, True), finding
 
 
 def test_long_messages_cross_a_path_of_1360_bytes(lab: Lab) -> None:
-    """The query is as long as the parts in which they travel."""
+    """The doctor's query is as long as one part (fragment) of a long control message."""
     agent = lab.file.agents[0]
     with narrow(lab, 1360), Namespace(agent.netns).entered():
         servers = [server.info() for server in load(agent.config).server]
         assert doctor._is_answered(servers, PACKET_BYTES)
 
 
-def test_a_closed_control_interface_is_named(lab: Lab) -> None:
+def test_doctor_reports_a_firewall_that_blocks_the_control_interface(lab: Lab) -> None:
     name = lab.file.agents[0].control_interface
     with filtered(lab, "a1", "input", f'iifname "{name}" ct state new'):
         advice = {finding.check: finding.advice for finding in found(lab, verdict="warn")}
     assert f"`ufw allow in on {name}`" in str(advice["firewall"])
 
 
-def test_openers_are_tracked_and_reach_no_server(lab: Lab) -> None:
+def test_firewall_opener_packets_create_conntrack_entries_and_reach_no_server(lab: Lab) -> None:
     """They get a conntrack zone of their own, in which no real message can make the entry."""
     agent = lab.file.agents[0]
     server = lab.file.servers[0]
@@ -184,14 +184,16 @@ def test_openers_are_tracked_and_reach_no_server(lab: Lab) -> None:
         assert arrivals.lost()[0] == 0
 
 
-def test_what_may_be_intended_is_a_warning(lab: Lab) -> None:
-    """The resolver does not ask the agent."""
+def test_doctor_only_warns_about_a_setup_that_may_be_intended(lab: Lab) -> None:
+    """The host's DNS resolver does not query the agent."""
     warnings = {finding.check: finding.detail for finding in found(lab, verdict="warn")}
     assert warnings == {"names": "a1.wgmap is not found: programs need addresses"}
 
 
 @pytest.mark.parametrize(("off_s", "which"), [(3600, "ahead of"), (-3600, "behind")])
-def test_a_clock_that_is_wrong_is_named(lab: Lab, tmp_path: Path, off_s: int, which: str) -> None:
+def test_doctor_reports_a_wrong_wall_clock(
+    lab: Lab, tmp_path: Path, off_s: int, which: str
+) -> None:
     """Namespaces share one wall clock, so the C library shifts it for this program."""
     agent = lab.file.agents[0]
     clock = wallclock.WallClock(tmp_path / "clock")
@@ -207,12 +209,14 @@ def test_a_clock_that_is_wrong_is_named(lab: Lab, tmp_path: Path, off_s: int, wh
 @pytest.mark.parametrize(
     ("host", "hook", "rule", "why"),
     [
-        ("a1", "output", "udp dport 51822", "this host's firewall lets nothing out"),
+        ("a1", "output", "udp dport 51822", "this host's firewall blocks outgoing packets"),
         ("a1", "input", "udp sport 51822", "this host's firewall drops the answers"),
         ("ms1", "input", "udp dport 51822", "no answer"),
     ],
 )
-def test_where_udp_is_blocked_is_said(lab: Lab, host: str, hook: str, rule: str, why: str) -> None:
+def test_doctor_reports_where_udp_is_blocked(
+    lab: Lab, host: str, hook: str, rule: str, why: str
+) -> None:
     with filtered(lab, host, hook, rule):
         [finding] = found(lab)
     assert (finding.check, finding.detail.endswith(f"(UDP): {why}")) == ("map servers", True), (
@@ -220,7 +224,7 @@ def test_where_udp_is_blocked_is_said(lab: Lab, host: str, hook: str, rule: str,
     )
 
 
-def test_a_dns_port_that_is_taken_is_named(lab: Lab) -> None:
+def test_doctor_reports_a_dns_port_that_is_in_use(lab: Lab) -> None:
     agent = lab.file.agents[0]
     with Namespace(agent.netns).entered():
         other = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
@@ -235,7 +239,7 @@ def test_a_dns_port_that_is_taken_is_named(lab: Lab) -> None:
     assert f"their names: UDP socket {LISTEN}:342: Address already in use" in finding.detail
 
 
-def test_an_agent_that_does_not_run_and_ipv6_that_is_off(lab: Lab) -> None:
+def test_doctor_reports_a_stopped_agent_and_disabled_ipv6(lab: Lab) -> None:
     agent = lab.file.agents[0]
     kill(agent.pids["agent"])
     setting = f"net.ipv6.conf.{agent.control_interface}.disable_ipv6"
@@ -248,14 +252,14 @@ def test_an_agent_that_does_not_run_and_ipv6_that_is_off(lab: Lab) -> None:
     wait_until(lambda: (lab.agent_status(agent) or {}).get("registered"), "it is back")
 
 
-def test_a_revoked_host_learns_that(lab: Lab) -> None:
+def test_doctor_tells_a_host_that_it_is_revoked(lab: Lab) -> None:
     agent = lab.file.agents[1]
     lab.wgmap("peer", "revoke", agent.name)
     [finding] = found(lab, 1)
     assert (finding.check, "revoked" in finding.detail) == ("identity", True), finding
 
 
-def test_a_cloned_host_learns_that(lab: Lab) -> None:
+def test_doctor_tells_a_host_that_its_identity_was_cloned(lab: Lab) -> None:
     """The second host gets the first one's keys and identity, but keeps its own paths."""
     original, clone = lab.file.agents
     kill(clone.pids["agent"])

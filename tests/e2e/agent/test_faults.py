@@ -88,8 +88,8 @@ async def test_a_notification_from_the_underlay_is_not_accepted(tmp_path: Path) 
         table = table_name(a1.tun)
         # The socket refuses it by itself, so the chain that would drop it first is emptied.
         with sender, witness, paused(a1.process.pid):
-            a1.namespace.run("nft", f"flush chain inet {table} control_arrivals")
-            empty_twin_chain(a1.namespace, a1.process.pid, table, "control_arrivals")
+            a1.namespace.run("nft", f"flush chain inet {table} control_prerouting")
+            empty_twin_chain(a1.namespace, a1.process.pid, table, "control_prerouting")
             for port in (LISP_PORT, LISP_PORT + 1):
                 sender.sendto(forged_push("10.66.9.9/32"), (str(a1.control_address), port))
             witness.settimeout(TIMEOUT_S)
@@ -102,7 +102,7 @@ async def test_a_notification_from_the_underlay_is_not_accepted(tmp_path: Path) 
 
 
 @pytest.mark.slow
-async def test_a_real_notification_is_accepted(tmp_path: Path) -> None:
+async def test_a_notification_through_the_control_tunnel_is_accepted(tmp_path: Path) -> None:
     """The control for the previous test: the same message is accepted from a server."""
     async with fleet(tmp_path, 0, count=1) as bed:
         await silence_server(bed)

@@ -41,7 +41,7 @@ def told(*agents: AgentHost) -> str:
 @pytest.mark.parametrize(
     ("delay_ms", "rp_filter"), [*slow((20, 1), (0, 0)), *drill((0, 1), (20, 0))]
 )
-async def test_nothing_of_a_first_contact_is_lost(
+async def test_a_first_contact_loses_no_packet(
     tmp_path: Path, delay_ms: float, rp_filter: int
 ) -> None:
     async with fleet(tmp_path, delay_ms, count=5, rp_filter=rp_filter) as bed:
@@ -69,7 +69,7 @@ async def test_first_packets_do_not_wait_for_the_handshake(tmp_path: Path) -> No
 
 @pytest.mark.slow
 @pytest.mark.parametrize("late_s", [0.4, *drill(0.05)])
-async def test_a_late_push_costs_nothing(tmp_path: Path, late_s: float) -> None:
+async def test_a_late_notification_causes_no_packet_loss(tmp_path: Path, late_s: float) -> None:
     """Even if the peer is reset: until the tunnel is up, all packets pass through the agent."""
     async with fleet(tmp_path, 5) as bed:
         bed.server.push_delay_s = late_s
@@ -79,7 +79,7 @@ async def test_a_late_push_costs_nothing(tmp_path: Path, late_s: float) -> None:
 
 
 @pytest.mark.slow
-async def test_both_pulling_at_once_costs_nothing(tmp_path: Path) -> None:
+async def test_simultaneous_lookups_by_both_peers_cause_no_packet_loss(tmp_path: Path) -> None:
     async with fleet(tmp_path, 20) as bed:
         sender = bed.a1
         receiver = bed.a2
@@ -91,7 +91,9 @@ async def test_both_pulling_at_once_costs_nothing(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_so_many_packets_are_queued_and_more_are_dropped(tmp_path: Path) -> None:
+async def test_first_packets_are_queued_up_to_the_limit_and_the_excess_is_dropped(
+    tmp_path: Path,
+) -> None:
     async with fleet(tmp_path, 5) as bed:
         sender = bed.a1
         receiver = bed.a2

@@ -30,7 +30,7 @@ DATA_PORT = 51820
 CONTROL_PORT = 51823  # the agent's
 IP_TRANSPARENT = 19  # lets a socket send from an address that its host does not have
 FLOOD = 30_000  # messages: several times what the agent's socket holds
-MESSAGES_PER_S = 2_000  # as docs/architecture.md says
+MESSAGES_PER_S = 2_000  # as docs/internals/architecture.md says
 MESSAGE_BURST = 2_500
 EARLY = b"\xe1" + bytes(39)
 
@@ -156,7 +156,7 @@ async def test_a_tunnel_is_never_routed_into_itself(tmp_path: Path) -> None:
             assert receiver.recv(64) == b"nested"
 
 
-async def test_the_control_tunnel_enters_no_tunnel(tmp_path: Path) -> None:
+async def test_control_tunnel_packets_are_never_routed_into_a_tunnel(tmp_path: Path) -> None:
     async with fleet(tmp_path, 0) as bed:
         await connect(bed)
         with bed.a1.namespace.entered():
@@ -177,7 +177,9 @@ def read_all(port: DataPort) -> list[bytes]:
 
 
 @pytest.mark.parametrize("version", [4, 6])
-async def test_a_flood_leaves_room_for_the_messages_of_others(tmp_path: Path, version: int) -> None:
+async def test_a_flood_from_one_sender_does_not_starve_the_messages_of_others(
+    tmp_path: Path, version: int
+) -> None:
     """The host sends to itself, from forged addresses: the lab's wires would lose most of it."""
     own, other, flooders = {
         4: ("127.0.0.1", "127.0.0.2", ["127.0.0.3"]),

@@ -48,7 +48,7 @@ def flow_to_two(bed: Fleet, family: int = 0) -> AbstractAsyncContextManager[Flow
 
 
 @pytest.mark.parametrize("family", [0, *drill(1)], ids=["ipv4", "ipv6"])
-async def test_a_killed_agent_takes_no_packet_with_it_and_a_new_one_adopts(
+async def test_killing_the_agent_loses_no_packet_and_a_new_agent_adopts_the_tunnels(
     tmp_path: Path, family: int
 ) -> None:
     async with fleet(tmp_path, 1) as bed:
@@ -88,7 +88,9 @@ async def test_an_upgrade_loses_no_packet(tmp_path: Path, family: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("running", [True, False], ids=["running", "dead"])
-async def test_down_removes_everything_and_nothing_else(tmp_path: Path, running: bool) -> None:
+async def test_down_removes_all_of_the_agents_kernel_state_and_nothing_else(
+    tmp_path: Path, running: bool
+) -> None:
     async with fleet(tmp_path, 0) as bed:
         await contact(bed)
         a1 = bed.a1
@@ -146,7 +148,7 @@ async def test_a_change_of_address_is_registered_and_the_flow_continues(tmp_path
 
 
 @pytest.mark.slow
-async def test_the_commands_answer_as_the_contract_says(tmp_path: Path) -> None:
+async def test_the_agents_commands_give_their_documented_output(tmp_path: Path) -> None:
     began = now()
     async with fleet(tmp_path, 0) as bed:
         await contact(bed)
@@ -207,7 +209,7 @@ async def test_the_commands_answer_as_the_contract_says(tmp_path: Path) -> None:
         assert "ok   tunnel: up" in trace
 
 
-def test_a_wrong_configuration_is_one_line_and_exit_code_2(tmp_path: Path) -> None:
+def test_an_invalid_configuration_prints_one_line_and_exits_with_code_2(tmp_path: Path) -> None:
     config = write_files(tmp_path, agent={"nam": 1})
     done = subprocess.run(
         [str(PROGRAM), "run", "--config", str(config)], capture_output=True, text=True, check=False

@@ -19,7 +19,7 @@ DEAFEN = (
 )
 
 
-async def test_the_switch_cuts_no_tunnel_and_a_start_after_the_bound_removes_it(
+async def test_enabling_max_age_cuts_no_tunnel_and_a_start_after_max_age_removes_the_tunnel(
     tmp_path: Path,
 ) -> None:
     async with fleet(tmp_path, 0) as bed:

@@ -91,7 +91,7 @@ async def fits(source: Namespace, target: str, mtu: int) -> None:
     ("mtu", "underlay_mtu", "version"),
     [(1412, 1492, 6), *drill((1420, 1500, 4), (1412, 1492, 4), (1400, 1500, 4))],
 )
-async def test_senders_get_an_icmp_error_and_what_fits_passes(
+async def test_oversized_packets_get_an_icmp_error_and_packets_within_the_mtu_are_forwarded(
     tmp_path: Path, mtu: int, underlay_mtu: int, version: int
 ) -> None:
     """Local and forwarded packets of both families are sent, without a tunnel and with one."""

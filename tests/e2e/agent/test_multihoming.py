@@ -32,7 +32,7 @@ FAR = ("198.51.100.12/24", "2001:db8:7::c/64")
 
 @dataclass
 class Homes:
-    """Two agents, the second with two links."""
+    """Two agents, the second of which is multihomed with two uplinks."""
 
     net: World
     a1: AgentHost
@@ -82,7 +82,7 @@ async def homes(directory: Path, delay_ms: float, sections: Sections) -> AsyncIt
     ],
     ids=["configured", "automatic", "the other family"],
 )
-async def test_the_lowest_priority_is_taken(
+async def test_the_uplink_with_the_lowest_priority_value_is_used(
     tmp_path: Path, endpoints: list[dict[str, object]], expected: str
 ) -> None:
     async with homes(tmp_path, 0, {"underlay": {"locator": endpoints}}) as bed:
@@ -93,7 +93,7 @@ async def test_the_lowest_priority_is_taken(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("family", [0, *drill(1)], ids=["ipv4 inside", "ipv6 inside"])
-async def test_a_silent_link_is_left_and_taken_again_when_it_returns(
+async def test_traffic_fails_over_from_a_silent_uplink_and_fails_back_when_it_returns(
     tmp_path: Path, family: int
 ) -> None:
     async with homes(tmp_path, 20, {"underlay": {"failback_interval_s": 2.0}}) as bed:

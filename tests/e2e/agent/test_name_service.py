@@ -1,4 +1,4 @@
-"""Names stay available through the real systemd-resolved, and for containers but nobody else."""
+"""The agent's DNS works through the real systemd-resolved, and serves containers but no others."""
 
 import os
 import signal
@@ -37,7 +37,7 @@ def idle_bus(tmp_path_factory: pytest.TempPathFactory) -> Bus:
 
 @pytest.fixture(scope="module")
 def lab(tmp_path_factory: pytest.TempPathFactory, idle_bus: Bus) -> Iterator[Lab]:
-    """Both agents know the same bus, which does not run yet."""
+    """Start a lab whose agents are configured with the same D-Bus, which does not run yet."""
     options = ("--servers", "1", "--agents", "2", "--patient")
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("DBUS_SYSTEM_BUS_ADDRESS", idle_bus.address)
@@ -47,7 +47,7 @@ def lab(tmp_path_factory: pytest.TempPathFactory, idle_bus: Bus) -> Iterator[Lab
 
 @pytest.fixture
 def bus(idle_bus: Bus) -> Iterator[Bus]:
-    """Each test starts the bus again, so the agents must reconnect."""
+    """Start the D-Bus daemon again for each test, so that the agents must reconnect."""
     if not PROGRAMS:
         pytest.skip("no systemd-resolved: run scripts/setup.sh resolved")
     with idle_bus.running():
@@ -86,7 +86,9 @@ def test_a_query_through_systemd_resolved_sets_up_the_tunnel(lab: Lab, bus: Bus)
         assert_query_sets_up_tunnel(lab, agent, peer, lambda: wait_for_names(lab, bus, "at all"))
 
 
-def test_systemd_resolved_is_repaired_whatever_happens(lab: Lab, bus: Bus) -> None:
+def test_the_settings_in_systemd_resolved_are_restored_after_each_disruption(
+    lab: Lab, bus: Bus
+) -> None:
     agent, peer = lab.file.agents
     link = agent.data_interface
     with bus.resolved(agent.netns):
@@ -108,7 +110,9 @@ def test_systemd_resolved_is_repaired_whatever_happens(lab: Lab, bus: Bus) -> No
         )
 
 
-def test_a_program_that_fights_over_the_settings_is_a_problem(lab: Lab, bus: Bus) -> None:
+def test_a_program_that_keeps_overwriting_the_dns_settings_is_reported_as_a_problem(
+    lab: Lab, bus: Bus
+) -> None:
     agent = lab.file.agents[0]
 
     def problems() -> str:
@@ -139,7 +143,7 @@ async def test_the_resolver_of_another_network_namespace_is_left_alone(lab: Lab,
     await resolved.close()
 
 
-def test_names_can_be_switched_off(lab: Lab, bus: Bus) -> None:
+def test_the_dns_service_can_be_disabled(lab: Lab, bus: Bus) -> None:
     agent = lab.file.agents[0]
     with bus.resolved(agent.netns):
         wait_for_names(lab, bus, "at first")
@@ -165,7 +169,7 @@ def answers(client: Namespace, address: object, port: int = DNS_PORT) -> list[st
     return transports
 
 
-def test_containers_get_answers_and_neither_peers_nor_the_lan(lab: Lab) -> None:
+def test_dns_answers_containers_but_neither_peers_nor_the_lan(lab: Lab) -> None:
     agent, peer = lab.file.agents
     host = Namespace(agent.netns)
     with netbed("nm") as bed, ExitStack() as stack:
@@ -187,10 +191,10 @@ def test_containers_get_answers_and_neither_peers_nor_the_lan(lab: Lab) -> None:
             wait_until(lambda at=address: answers(container, at) == ["udp", "tcp"], "answers")  # type: ignore[misc]
         address = agent.eids[0]
         assert_query_sets_up_tunnel(lab, agent, peer, lambda: answers(container, address))
-        for stranger, reachable in ((lan, "172.18.0.1"), (Namespace(peer.netns), str(address))):
-            stranger.run("ping", "-c1", "-w30", reachable)
-            assert answers(stranger, address) == []
-            assert answers(stranger, address, NamesSection().port) == []
+        for outsider, reachable in ((lan, "172.18.0.1"), (Namespace(peer.netns), str(address))):
+            outsider.run("ping", "-c1", "-w30", reachable)
+            assert answers(outsider, address) == []
+            assert answers(outsider, address, NamesSection().port) == []
 
         with host.entered():
             other_server = stack.enter_context(socket.socket(type=socket.SOCK_DGRAM))

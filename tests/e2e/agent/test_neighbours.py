@@ -70,7 +70,9 @@ def has_sent(datagrams: FlowRecord, count: int) -> bool:
 
 
 @pytest.mark.parametrize("name", NEIGHBOURS)
-async def test_tunnels_work_and_the_neighbour_keeps_its_own(tmp_path: Path, name: str) -> None:
+async def test_tunnels_work_beside_other_network_software_which_keeps_its_own_traffic(
+    tmp_path: Path, name: str
+) -> None:
     neighbour = NEIGHBOURS[name]
     async with fleet(tmp_path, 20) as bed:
         a1 = bed.a1

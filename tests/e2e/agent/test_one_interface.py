@@ -95,7 +95,9 @@ async def test_early_and_later_packets_meet_the_same_firewall(tmp_path: Path) ->
 
 
 @pytest.mark.slow
-async def test_the_first_connection_of_a_masqueraded_guest_lasts(tmp_path: Path) -> None:
+async def test_the_first_connection_of_a_masqueraded_guest_survives_tunnel_setup(
+    tmp_path: Path,
+) -> None:
     async with fleet(tmp_path, 5) as bed:
         bed.a1.namespace.run("sh", "-ec", MASQUERADED_GUEST, bed.a1.lan.name)
         for _ in range(3):
@@ -159,7 +161,7 @@ async def test_packets_for_the_overlay_leave_by_no_other_interface(tmp_path: Pat
 
 
 @pytest.mark.slow
-async def test_a_kernel_without_tproxy_costs_only_the_names(
+async def test_a_kernel_without_tproxy_loses_only_the_dns_service(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     nft = tmp_path / "bin" / "nft"

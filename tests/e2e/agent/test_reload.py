@@ -36,7 +36,7 @@ def reloads(agent: AgentHost) -> int:
 
 
 def twin_owner(agent: AgentHost) -> str:
-    """Return the socket that owns the twin of an agent's main table."""
+    """Return the netlink socket that owns the twin (flush-proof copy) of an agent's table."""
     assert agent.process is not None
     return owner_of(agent.namespace, agent.process.pid, owned_name(table_name(agent.tun)))
 
@@ -47,7 +47,7 @@ async def contact(bed: Fleet, family: int) -> None:
 
 
 @pytest.mark.parametrize(("delay_ms", "family"), [(20, 0), *slow((0, 1)), *drill((0, 0), (20, 1))])
-async def test_a_reload_drops_nothing(tmp_path: Path, delay_ms: int, family: int) -> None:
+async def test_a_reload_drops_no_packet(tmp_path: Path, delay_ms: int, family: int) -> None:
     """An established flow continues, and first packets to a new destination arrive."""
     async with fleet(tmp_path, delay_ms, count=3) as bed:
         await contact(bed, family)
@@ -77,7 +77,7 @@ async def test_a_reload_drops_nothing(tmp_path: Path, delay_ms: int, family: int
         ("[tun]\ninterface = ", '[tun]\ninterface = "x', ""),
     ],
 )
-async def test_what_cannot_be_taken_over_changes_nothing(
+async def test_a_configuration_that_cannot_be_reloaded_leaves_the_agent_unchanged(
     tmp_path: Path, old: str, new: str, what: str
 ) -> None:
     async with fleet(tmp_path, 0) as bed:

@@ -102,7 +102,7 @@ class Host:
 
 
 def chosen(state: State, *, each: bool) -> Iterator[tuple[Entry, object]]:
-    """Yield the entries to remove: all with ``each``, and otherwise one of each kind."""
+    """Yield the kernel entries to remove: all with ``each``, and otherwise one of each kind."""
     for _, some in itertools.groupby(
         sorted(state, key=lambda entry: entry[0]), lambda item: item[0]
     ):
@@ -111,7 +111,9 @@ def chosen(state: State, *, each: bool) -> Iterator[tuple[Entry, object]]:
 
 
 @pytest.mark.parametrize("each", [False, *drill(True)])
-async def test_what_others_remove_is_set_again(tmp_path: Path, each: bool) -> None:
+async def test_kernel_state_that_another_program_removes_is_restored(
+    tmp_path: Path, each: bool
+) -> None:
     async with fleet(tmp_path, 0) as bed:
         await contact(bed)
         host = Host(bed.a1)

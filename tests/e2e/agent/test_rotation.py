@@ -19,7 +19,7 @@ pytestmark = pytest.mark.netns
 
 
 async def rotate(agent: AgentHost) -> str:
-    """Begin a rotation; returns the new key."""
+    """Begin a rotation of the data key, and return the new key."""
     text = await asyncio.to_thread(agent.ask, "rotate-key", "--json")
     key: str = json.loads(text)["key"]
     return key
@@ -57,7 +57,7 @@ async def flows(bed: Fleet) -> AsyncIterator[tuple[FlowRecord, FlowRecord]]:
         await asyncio.gather(keeps_flowing(there), keeps_flowing(back))
 
 
-async def test_an_established_flow_loses_nothing(tmp_path: Path) -> None:
+async def test_an_established_flow_loses_no_packet_during_a_key_rotation(tmp_path: Path) -> None:
     """``test_rotation_series.py`` has the other cases."""
     async with fleet(tmp_path, 20) as bed:
         await contact(bed)
@@ -74,7 +74,7 @@ STEPS_S = (0.0, 0.15)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("after_s", STEPS_S)
-async def test_an_agent_killed_in_the_middle_ends_with_one_key_and_its_tunnels(
+async def test_an_agent_killed_during_a_key_rotation_ends_with_one_key_and_its_tunnels(
     tmp_path: Path, after_s: float
 ) -> None:
     """The delays aim at two moments: the new key is only on disk, or it is registered."""
@@ -95,7 +95,9 @@ async def test_an_agent_killed_in_the_middle_ends_with_one_key_and_its_tunnels(
 
 
 @pytest.mark.slow
-async def test_a_key_that_changed_unannounced_is_found_by_silence(tmp_path: Path) -> None:
+async def test_an_unannounced_key_change_is_detected_when_the_peer_stops_answering(
+    tmp_path: Path,
+) -> None:
     """The peer loses its key and its interfaces, and the server has no subscriber to notify."""
     async with fleet(tmp_path, 20) as bed:
         a1 = bed.a1

@@ -47,7 +47,7 @@ def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
 
 
 async def ask(agent: AgentEntry, operation: str) -> dict[str, Any]:
-    """Ask an agent from a thread, because the flows need the event loop."""
+    """Query an agent from a thread, because the flows need the event loop."""
     return await asyncio.to_thread(request, agent.socket, {"op": operation})
 
 
@@ -103,7 +103,9 @@ def total(lab: Lab, counter: str) -> int:
 
 
 @pytest.mark.parametrize(("ends", "early", "delay_ms"), CASES)
-async def test_rotations_under_flows(lab: Lab, ends: int, early: str, delay_ms: int) -> None:
+async def test_repeated_key_rotations_under_traffic_lose_no_packet_with_early_packets(
+    lab: Lab, ends: int, early: str, delay_ms: int
+) -> None:
     agents = lab.file.agents
     without_early = reconfigured(lab, agents, agent={"early_packets": False})
     count = math.ceil(ROTATIONS / PAIRS)

@@ -52,7 +52,7 @@ async def all_ways(bed: Fleet) -> None:
 @pytest.mark.parametrize(
     ("delay_ms", "rp_filter"), [(20, 1), *slow((0, 0)), *drill((0, 1), (20, 0))]
 )
-async def test_an_overlay_that_covers_the_underlay_does_not_swallow_the_tunnels(
+async def test_an_overlay_that_covers_the_underlay_causes_no_recursive_routing(
     tmp_path: Path, rp_filter: int, delay_ms: float
 ) -> None:
     async with fleet(tmp_path, delay_ms, rp_filter=rp_filter, sections=COVERING) as bed:
@@ -92,7 +92,7 @@ async def test_prefixes_outside_the_overlay_are_left_alone(tmp_path: Path) -> No
 
 
 @pytest.mark.slow
-async def test_another_table_replaces_the_old_one(tmp_path: Path) -> None:
+async def test_a_newly_configured_routing_table_replaces_the_old_table(tmp_path: Path) -> None:
     async with fleet(tmp_path, 0) as bed:
         host = bed.a1
         await asyncio.to_thread(host.terminate)

@@ -36,7 +36,9 @@ def fill(path: Path) -> None:
             file.write(bytes(4096))
 
 
-def test_it_tries_again_until_there_is_room(server: Server, tmp_path: Path) -> None:
+def test_a_server_with_a_full_disk_retries_until_there_is_space(
+    server: Server, tmp_path: Path
+) -> None:
     client = Client(tmp_path / "admin.sock")
 
     def enrols(number: int) -> bool:

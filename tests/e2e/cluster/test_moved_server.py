@@ -55,7 +55,7 @@ def test_agents_find_a_server_at_its_new_address(lab: Lab) -> None:
 
 @pytest.mark.drill
 async def test_a_mesh_over_ipv6_survives_a_change_of_the_ipv4_address(lab: Lab) -> None:
-    """Nobody can observe this move, so the fault must not wait for that."""
+    """No other server can observe this move, so the injected fault must not wait until one does."""
     server = lab.file.servers[0]
 
     def count_ipv6_tunnels() -> int:

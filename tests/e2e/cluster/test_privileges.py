@@ -1,4 +1,4 @@
-"""The processes that strangers reach, in a real server: what they hold, and that they work."""
+"""The privileges of the server's processes that face unauthenticated clients."""
 
 import asyncio
 import os
@@ -24,7 +24,7 @@ from wgmap.net import tls_link
 from wgmap.wg.keys import PrivateKey
 from wgmap_cluster.admin.replica import Replica
 from wgmap_cluster.cli.main import main as wgmap
-from wgmap_cluster.state_dir import CONTROL_KEY, MESH_KEY, load_key
+from wgmap_cluster.runtime.state_dir import CONTROL_KEY, MESH_KEY, load_key
 from wgmap_cluster.stream.messages import SOCKET_NAME
 
 pytestmark = pytest.mark.netns
@@ -53,7 +53,7 @@ def status(pid: int, names: str) -> set[int]:
 
 
 def memory(pid: int) -> Iterator[bytes]:
-    """Yield the writable regions of a process."""
+    """Yield the writable memory regions of a process."""
     regions = re.findall(r"(\w+)-(\w+) rw", Path(f"/proc/{pid}/maps").read_text())
     with Path(f"/proc/{pid}/mem").open("rb", buffering=0) as file:
         for start, end in regions:
@@ -98,7 +98,7 @@ def shakes_hands(server: Server, peer: PrivateKey) -> bool:
 
 
 async def wait_for_relay_counters(server: Server) -> None:
-    """Follow the replica like the admin process, which cannot read the counters itself."""
+    """Wait for relay counters in the replica's stream, which is how the admin process gets them."""
     replica = Replica(server.state / SOCKET_NAME)
     following = asyncio.create_task(replica.run())
     await eventually(lambda: "packets" in replica.relay_counters)
@@ -122,7 +122,9 @@ def server(tmp_path: Path) -> Iterator[Server]:
             yield running
 
 
-def test_strangers_reach_no_capability_and_no_key(server: Server, tmp_path: Path) -> None:
+def test_processes_that_face_unauthenticated_clients_hold_no_capability_and_no_key(
+    server: Server, tmp_path: Path
+) -> None:
     peer = PrivateKey.generate()
     add = "peer", "add", "a1", "--prefix=10.66.1.1/32", f"--control-key={peer.public}"
     assert wgmap(["--socket", str(tmp_path / "admin.sock"), *add]) == 0

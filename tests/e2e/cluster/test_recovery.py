@@ -1,6 +1,6 @@
 """An agent runs on a server's machine, and that server is the only one to survive.
 
-The tests share a lab, and the last one follows docs/recovery.md.
+The tests share a lab, and the last one follows docs/operate/recovery.md.
 """
 
 import json
@@ -74,7 +74,7 @@ def authoritative_servers(lab: Lab) -> int:
     return 0
 
 
-def test_one_survivor_becomes_a_healthy_cluster_without_touching_a_host(
+def test_one_surviving_server_is_recovered_to_a_healthy_cluster_without_changes_on_hosts(
     site: Lab, tmp_path: Path
 ) -> None:
     survivor, second, third = site.file.servers

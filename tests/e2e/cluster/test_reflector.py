@@ -1,4 +1,4 @@
-"""A flood of probes gets a limited number of answers."""
+"""A map server rate-limits its answers to a flood of NAT probes."""
 
 import asyncio
 import socket
@@ -12,16 +12,16 @@ from wgmap.protocol import nat_probe
 from wgmap.wg.keys import PrivateKey
 from wgmap_cluster.responder import reflector
 from wgmap_cluster.responder.cookies import Cookies
-from wgmap_cluster.responder.follower import Follower
 from wgmap_cluster.responder.searches import Searches
+from wgmap_cluster.responder.stream_consumer import StreamConsumer
 
 pytestmark = pytest.mark.netns
 RATE = 20
 PROBES = 200
-NO_SEARCHES = Searches(Follower(None), Counter())
+NO_SEARCHES = Searches(StreamConsumer(None), Counter())
 
 
-async def test_answers_to_probes_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_answers_to_nat_probes_are_rate_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reflector, "now", lambda: 0.0)
     monkeypatch.setattr(reflector, "MAX_ANSWERS_PER_S", RATE)
     key = PrivateKey.generate().public
@@ -39,7 +39,7 @@ async def test_answers_to_probes_are_limited(monkeypatch: pytest.MonkeyPatch) ->
     assert 0 < counters["probe.answered"] <= RATE / 10, "the burst is a tenth of the rate"
 
 
-async def test_one_source_cannot_use_up_the_answers_of_others(
+async def test_one_source_of_nat_probes_cannot_exhaust_the_rate_limit_for_others(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(reflector, "now", lambda: 0.0)

@@ -37,7 +37,7 @@ def private_cluster_key(lab: Lab, file: Path) -> bytes:
 
 
 @pytest.mark.drill
-def test_a_host_and_an_invitation_outlive_all_servers(tmp_path: Path) -> None:
+def test_a_host_and_an_invitation_still_work_after_all_servers_are_replaced(tmp_path: Path) -> None:
     with running_lab(tmp_path / "lab", "--agents", "2", "--hosts", "1") as lab:
         running, returning = lab.file.agents
         invitation = lab.wgmap("invite")

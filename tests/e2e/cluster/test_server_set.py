@@ -23,7 +23,7 @@ from wgmap_agent.paths import IDENTITY
 from wgmap_chaos.lab import founding, observation, shell, topology
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
 from wgmap_cluster.log.raft.directory import WAL_NAME
-from wgmap_cluster.state_dir import make_keys
+from wgmap_cluster.runtime.state_dir import make_keys
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow]
 
@@ -84,7 +84,7 @@ def together(lab: Lab, servers: list[ServerEntry]) -> bool:
     """Return whether each server is a member, is authoritative, and sees all the others."""
     names = {server.name for server in servers}
     for server in servers:
-        # This is polled, and starting `wgmap` each time would keep a processor busy.
+        # This is polled, and starting `wgmap` each time would keep a CPU busy.
         rows = Client(server.admin_socket).get("/v1/servers")["servers"]
         if {row["name"] for row in rows} != names:
             return False
@@ -160,7 +160,9 @@ def test_all_servers_killed_at_once_come_back_with_the_server_that_was_added(fou
     wait_until(lambda: together(four, servers), "all four")
 
 
-def test_a_server_without_its_log_is_named_on_both_sides_and_replaced(four: Lab) -> None:
+def test_a_server_that_lost_its_log_is_reported_by_itself_and_the_cluster_and_replaced(
+    four: Lab,
+) -> None:
     first, wiped, *_ = four.file.servers
     end(wiped)
     (wiped.state_dir / WAL_NAME).unlink()
@@ -176,7 +178,7 @@ def test_a_server_without_its_log_is_named_on_both_sides_and_replaced(four: Lab)
     wait_until(lambda: together(four, list(four.file.servers)), "all four")
 
 
-def test_a_server_that_was_off_at_its_removal_finds_out(four: Lab) -> None:
+def test_a_server_that_was_down_during_its_removal_learns_of_the_removal(four: Lab) -> None:
     first, *_, fourth = four.file.servers
     end(fourth)
     four.wgmap("server", "remove", fourth.name, server=first)

@@ -23,7 +23,7 @@ from wgmap.lisp.codec import decode
 from wgmap.lisp.messages import MapReply
 from wgmap.protocol import nat_probe
 from wgmap.wg.keys import PrivateKey, PublicKey
-from wgmap_cluster.state_dir import CONTROL_KEY, load_key, make_keys
+from wgmap_cluster.runtime.state_dir import CONTROL_KEY, load_key, make_keys
 
 pytestmark = [
     pytest.mark.netns,
@@ -35,7 +35,7 @@ PREFIX = ipaddress.IPv6Network("fd77:676d:6170::/64")
 class Site:
     """A server and an agent with a tunnel between them."""
 
-    def __init__(self, bed: Netbed, folder: Path) -> None:
+    def __init__(self, bed: Netbed, directory: Path) -> None:
         self.bed = bed
         self.server_ns = bed.namespace("s")
         self.agent_ns = bed.namespace("a")
@@ -43,29 +43,29 @@ class Site:
         bed.veth(self.server_ns, self.agent_ns, *ends)
         self.interface = bed.name("sc")
         self.agent_interface = bed.name("ac")
-        state = folder / "state"
+        state = directory / "state"
         make_keys(state)
         self.key = load_key(state, CONTROL_KEY)
         self.agent_key = PrivateKey.generate()
         self.address = str(PREFIX[1])
         self.agent_address = str(control_address(PREFIX, self.agent_key.public))
         (state / "a1").write_text(self.agent_address)
-        self._start_agent(folder)
+        self._start_agent(directory)
         self.server = Server(
-            folder,
+            directory,
             f'interface = "{self.interface}"\n',
             ("ip", "netns", "exec", self.server_ns.name),
         )
         self.name = "ms1"
-        self.logs = [folder / "log"]
+        self.logs = [directory / "log"]
         bed.hosts.append(self)
 
     def state(self) -> str:
         """Describe the server for a failure report."""
         return f"processes {self.server.pids()}"
 
-    def _start_agent(self, folder: Path) -> None:
-        secret = folder / "agent.key"
+    def _start_agent(self, directory: Path) -> None:
+        secret = directory / "agent.key"
         secret.touch(mode=0o600)
         secret.write_text(self.agent_key.encode())
         name = self.agent_interface
@@ -172,7 +172,7 @@ def test_the_map_service_is_reached_through_the_tunnel_and_survives_its_interfac
     assert site.server.pids() == before
 
 
-def test_probes_are_answered_next_to_wireguard(site: Site) -> None:
+def test_nat_probes_are_answered_beside_wireguard(site: Site) -> None:
     site.server_ns.ip("addr", "add", "192.0.2.7/24", "dev", f"{site.bed.name('v')}0")
     own = {"192.0.2.1": "192.0.2.11", "192.0.2.7": "192.0.2.11", "2001:db8::1": "2001:db8::2"}
     for server, agent in own.items():
@@ -219,7 +219,7 @@ def test_the_underlay_does_not_reach_the_map_service(site: Site) -> None:
 
 
 @pytest.mark.slow
-def test_a_flush_just_before_the_end_is_repaired(site: Site) -> None:
+def test_an_nftables_flush_just_before_shutdown_is_repaired(site: Site) -> None:
     tables = site.server_ns.run("nft", "list tables").splitlines()
     assert tables
     process = site.server.process

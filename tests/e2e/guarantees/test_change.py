@@ -72,7 +72,9 @@ def test_a_paused_subscriber_does_not_hold_up_the_others(lab: Lab, base: int) ->
 
 
 @pytest.mark.slow
-def test_a_new_responder_is_noticed_and_its_pushes_come(lab: Lab, base: int) -> None:
+def test_an_agent_notices_a_restarted_responder_and_gets_its_notifications(
+    lab: Lab, base: int
+) -> None:
     holder = lab.file.agents[0]
     moved = lab.file.agent("a4")
     eid = str(moved.eids[0])
@@ -113,7 +115,9 @@ def test_a_new_responder_is_noticed_and_its_pushes_come(lab: Lab, base: int) -> 
 
 
 @pytest.mark.slow
-def test_a_prefix_enrolled_inside_a_mapping_moves_without_a_hole(lab: Lab, base: int) -> None:
+def test_a_more_specific_prefix_moves_to_its_new_peer_without_a_routing_gap(
+    lab: Lab, base: int
+) -> None:
     asker = lab.file.agents[0]
     inner = lab.file.agent("a3")
     outer = lab.file.agent("a4")
@@ -167,7 +171,7 @@ def set_prefixes(lab: Lab, agent: AgentEntry, *prefixes: str) -> None:
 
 
 @pytest.mark.slow
-def test_several_locators_come_back_whole_and_in_order(lab: Lab, base: int) -> None:
+def test_a_lookup_returns_all_registered_locators_in_order(lab: Lab, base: int) -> None:
     agent = lab.file.agent("a4")
     lab.wgmap(
         "peer",
@@ -205,7 +209,7 @@ def test_several_locators_come_back_whole_and_in_order(lab: Lab, base: int) -> N
         lab.wgmap("peer", "set", "a4", *AS_THE_LAB)
 
 
-def test_nobody_aims_the_fleet_at_a_third_address(lab: Lab, base: int) -> None:
+def test_a_peer_cannot_register_a_victims_address_as_its_endpoint(lab: Lab, base: int) -> None:
     agent = lab.file.agent("a4")
     victim = ipaddress.ip_address("192.0.2.200")
     server = lab.file.servers[0]
@@ -268,7 +272,7 @@ def test_after_a_move_the_new_outer_address_is_accepted(lab: Lab) -> None:
 
 
 @pytest.mark.slow
-def test_a_host_that_loses_ipv4_goes_on_with_ipv6(lab: Lab) -> None:
+def test_a_host_that_loses_ipv4_fails_over_to_ipv6(lab: Lab) -> None:
     """Its control tunnels and its mapping change to the servers' other family."""
     agent = lab.file.agent("a4")
     lab.wgmap("peer", "set", "a4", "--no-allowed-endpoints")

@@ -25,7 +25,7 @@ from wgmap_chaos.lab.inventory import ServerEntry
 
 LONG = bool(os.environ.get("WGMAP_LONG"))
 pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(3600 if LONG else 900)]
-TURNS = 30 if LONG else 1
+ROUNDS = 30 if LONG else 1
 STALENESS_S = 1.0
 _LOG = logging.getLogger(__name__)
 ROLES = (("responder",), ("replica",), ("responder", "replica"))
@@ -91,19 +91,21 @@ def cut_off(watch: Watching, rng: random.Random) -> None:
     )
 
 
-def test_an_authoritative_answer_is_never_older_than_the_bound(five: Lab, base: int) -> None:
+def test_an_authoritative_answer_is_never_older_than_the_staleness_bound(
+    five: Lab, base: int
+) -> None:
     rng = random.Random(7)
     with silenced(five, "a1") as agent:
         with watching(five, agent, base) as watch:
-            for _ in range(TURNS):
+            for _ in range(ROUNDS):
                 pauses(watch, rng)
                 cut_off(watch, rng)
         assert watch.history.broken(STALENESS_S) == []
         counts = watch.history.counts()
         _LOG.info("%d cuts; %s", len(watch.history.cuts), counts)
-        assert len(watch.history.cuts) == TURNS
-        assert counts["registers"] > 20 * TURNS
-        assert counts["answers of servers that were cut off"] > 20 * TURNS
-        assert counts["authoritative"] > 20 * TURNS
+        assert len(watch.history.cuts) == ROUNDS
+        assert counts["registers"] > 20 * ROUNDS
+        assert counts["answers of servers that were cut off"] > 20 * ROUNDS
+        assert counts["authoritative"] > 20 * ROUNDS
         # The control: the same history violates a much smaller bound.
         assert watch.history.broken(STALENESS_S / 100)

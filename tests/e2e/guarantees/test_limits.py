@@ -30,7 +30,7 @@ from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
 _LOG = logging.getLogger(__name__)
 LONG = bool(os.environ.get("WGMAP_LONG"))
 pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(1200)]
-TURNS = 3
+ROUNDS = 3
 TURN_S = 2.0
 FACTOR = 3.0  # 1.2 on a quiet machine
 MISSED = 0.02  # of the lookups
@@ -45,10 +45,10 @@ class Seen:
     missed: int = 0
     ran_s: dict[str, float] = field(
         default_factory=lambda: defaultdict(float)
-    )  # processor time of the server's programs
+    )  # CPU time of the server's programs
     waited_s: dict[str, float] = field(
         default_factory=lambda: defaultdict(float)
-    )  # time that they waited for a processor
+    )  # time that they waited for a CPU
 
 
 @contextmanager
@@ -62,7 +62,7 @@ def working(server: ServerEntry, seen: Seen) -> Iterator[None]:
 
 
 def used(server: ServerEntry) -> dict[str, tuple[float, float]]:
-    """Return the seconds that each of a server's processes has run, and waited for a processor."""
+    """Return the seconds that each of a server's processes has run, and waited for a CPU."""
     pids = {role: server.pids[role] for role in ("responder", "replica")}
     pids["tunnel"] = server.wireguard[server.control_interface]
     return {role: _scheduled(pid) for role, pid in pids.items() if pid is not None}
@@ -118,13 +118,15 @@ def honest(agent: AgentEntry, server: ServerEntry, seen: Seen, base: int) -> Non
 
 @pytest.mark.skipif(not LONG, reason="measures: make test-long SUITE=guarantees")
 @pytest.mark.parametrize("kind", FLOODS)
-def test_a_flood_slows_the_others_by_a_small_factor(lab: Lab, kind: str) -> None:
+def test_a_flood_from_one_agent_slows_other_agents_only_by_a_small_factor(
+    lab: Lab, kind: str
+) -> None:
     target, elsewhere = (
         server for server in lab.file.servers if server.name != lab.status()["leader"]
     )
     three = flooded, control, quiet = Seen(), Seen(), Seen()
     with silenced(lab, "a3") as agent, silenced(lab, "a4") as flooder:
-        for turn in range(TURNS):
+        for turn in range(ROUNDS):
             for server, seen in ((target, flooded), (elsewhere, control)):
                 with flooding(lab, flooder, server, kind):
                     honest(agent, target, seen, fresh_nonces() + 4000 * turn)
@@ -144,7 +146,7 @@ def test_a_flood_slows_the_others_by_a_small_factor(lab: Lab, kind: str) -> None
         )
     for role in flooded.ran_s:
         _LOG.info(
-            "flood of %s: %s: ran %s, waited %s (%% of a processor; control; quiet)",
+            "flood of %s: %s: ran %s, waited %s (%% of a CPU; control; quiet)",
             kind,
             role,
             shares(role, "ran_s", *three),
@@ -159,7 +161,7 @@ def test_a_flood_slows_the_others_by_a_small_factor(lab: Lab, kind: str) -> None
 def shares(role: str, what: str, *seen: Seen) -> str:
     """Format the percentage of the time that a process ran or waited."""
     return ", ".join(
-        f"{100 * getattr(measurement, what)[role] / (TURNS * TURN_S):.0f}" for measurement in seen
+        f"{100 * getattr(measurement, what)[role] / (ROUNDS * TURN_S):.0f}" for measurement in seen
     )
 
 

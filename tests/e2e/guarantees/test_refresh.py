@@ -43,7 +43,7 @@ def leader_of(lab: Lab) -> str | None:
     return names.pop() if len(names) == 1 else None
 
 
-def test_a_refresh_against_a_registration_acknowledged_just_before_elsewhere(
+def test_a_refresh_sees_a_registration_that_another_server_has_just_acknowledged(
     lab: Lab, base: int
 ) -> None:
     answered = 0

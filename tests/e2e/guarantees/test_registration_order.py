@@ -36,7 +36,9 @@ def served(lab: Lab, voice: Voice, agent: AgentEntry) -> list[set[int]]:
 
 
 @pytest.mark.slow
-def test_a_late_and_a_repeated_registration(lab: Lab, silent: AgentEntry, base: int) -> None:
+def test_a_late_or_repeated_registration_does_not_replace_a_newer_registration(
+    lab: Lab, silent: AgentEntry, base: int
+) -> None:
     first, second, third = lab.file.servers
     with lab.underlay(delay_ms=20), Voice(silent) as voice:
         five, six, seven, eight = (
@@ -61,7 +63,7 @@ def test_a_late_and_a_repeated_registration(lab: Lab, silent: AgentEntry, base: 
         assert served(lab, voice, silent) == 3 * [{50_008}]
 
 
-def test_registers_in_any_order_over_all_servers_end_with_the_greatest(
+def test_the_greatest_nonce_wins_among_registrations_in_any_order_at_all_servers(
     lab: Lab, silent: AgentEntry, base: int
 ) -> None:
     rng = random.Random(4)
@@ -80,7 +82,7 @@ def test_registers_in_any_order_over_all_servers_end_with_the_greatest(
 
 
 @contextmanager
-def unlike_ways(lab: Lab, agent: AgentEntry) -> Iterator[None]:
+def different_latencies(lab: Lab, agent: AgentEntry) -> Iterator[None]:
     """Put the servers 10, 50 and 130 ms (one way) from an agent."""
     ways = dict(zip((server.name for server in lab.file.servers), (0, 40, 120), strict=True))
     with lab.underlay(delay_ms=10):
@@ -94,13 +96,13 @@ def unlike_ways(lab: Lab, agent: AgentEntry) -> Iterator[None]:
 
 
 @pytest.mark.slow
-def test_registers_that_race_over_ways_of_unlike_length(
+def test_the_newest_registration_wins_a_race_over_paths_of_different_latency(
     lab: Lab, silent: AgentEntry, base: int
 ) -> None:
     """The newest registrations arrive first. Each answer names the current one."""
     count = 90
     told = dict[int, set[int]]()
-    with unlike_ways(lab, silent), Voice(silent) as voice:
+    with different_latencies(lab, silent), Voice(silent) as voice:
         for number in range(count):
             datagram = voice.register_bytes(base + number, port=40_000 + number)
             # Newer registrations go to nearer servers, which almost reverses their order.
@@ -125,7 +127,7 @@ def test_registers_that_race_over_ways_of_unlike_length(
 
 
 @pytest.mark.slow
-def test_a_version_that_one_server_served_never_goes_back(
+def test_a_server_never_serves_an_older_version_of_a_mapping_after_a_newer_version(
     lab: Lab, silent: AgentEntry, base: int
 ) -> None:
     newest = dict.fromkeys((server.name for server in lab.file.servers), 0)

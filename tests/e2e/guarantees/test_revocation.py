@@ -50,7 +50,7 @@ def is_revoked(lab: Lab, name: str) -> bool:
 
 
 @pytest.mark.slow
-def test_a_revoked_peer_is_cut_off_with_a_server_dead_and_an_agent_away(
+def test_a_revoked_peer_is_cut_off_although_a_server_and_an_agent_are_down(
     disposable_lab: Lab,
 ) -> None:
     lab = disposable_lab
@@ -115,7 +115,9 @@ def cut_off(lab: Lab, server: ServerEntry) -> Iterator[None]:
         lab.run(server.netns, "nft", f"delete table inet {table}")
 
 
-def test_a_server_that_is_cut_off_is_named_and_is_not_authoritative(disposable_lab: Lab) -> None:
+def test_a_partitioned_server_is_reported_by_a_revocation_and_is_not_authoritative(
+    disposable_lab: Lab,
+) -> None:
     """It answers with A=0 during the partition, and applies the revocation afterwards."""
     lab = disposable_lab
     lab.wait_until_healthy()

@@ -96,7 +96,7 @@ def control_of(lab: Lab, agent: AgentEntry) -> AgentEntry:
     return agent.model_copy(update={"control": control_address(prefix, PublicKey.parse(key))})
 
 
-def test_tenants_with_the_same_addresses_never_meet(twice: Lab, base: int) -> None:
+def test_tenants_with_overlapping_addresses_are_isolated(twice: Lab, base: int) -> None:
     lab = twice
     a1, a2, b1, b2 = lab.file.agents
     shared = a2.eids[0]
@@ -171,7 +171,7 @@ def test_the_relay_stays_within_a_tenant(twice: Lab) -> None:
 
 
 def check_relay_usage(lab: Lab) -> None:
-    """Each tenant pays for its own relayed bytes, once, however often the replica restarts."""
+    """Check that relayed bytes are accounted once to their tenant, despite replica restarts."""
 
     def in_kernel() -> int:
         listing = lab.run(

@@ -1,4 +1,4 @@
-"""The filter in a real kernel, with a veth in place of the data interface."""
+"""The ACL packet filter in a real kernel, with a veth in place of the data interface."""
 
 import re
 import select
@@ -135,7 +135,9 @@ def grants_at(
     [range(10), *slow(range(10, 40)), *drill(range(40, 120))],
     ids=["few", "thorough", "more thorough"],
 )
-def test_random_policies_against_the_model(link: Link, seeds: range) -> None:
+def test_the_filter_agrees_with_the_reference_model_for_random_policies(
+    link: Link, seeds: range
+) -> None:
     link.tables.write({}, OWN_PREFIXES)
     former: dict[IPNetwork, str] = {}
     sizes = Counter[bool]()
@@ -161,7 +163,7 @@ def test_random_policies_against_the_model(link: Link, seeds: range) -> None:
     assert sizes[True] > len(seeds) / 3
 
 
-def test_more_ports_add_no_rule_to_the_way_of_a_packet(link: Link) -> None:
+def test_more_ports_do_not_increase_the_rules_that_a_packet_traverses(link: Link) -> None:
     rules = []
     for count in (4, MAX_GRANTS):
         words = [f"udp/{53 + 2 * n}{suffix}" for n in range(count) for suffix in ("", ",reply")]
@@ -195,7 +197,7 @@ def test_no_program_can_change_a_set_of_ports(link: Link) -> None:
         assert "busy" in link.host.run("sh", "-c", f"LC_ALL=C nft '{change}' 2>&1 || true")
 
 
-def test_only_the_longest_prefix_counts(link: Link) -> None:
+def test_only_the_grants_of_the_longest_matching_prefix_apply(link: Link) -> None:
     link.tables.write({ip_network("10.66.0.0/24"): "udp/52", SOURCE: "udp/53"}, OWN_PREFIXES)
     assert_arrivals(link, {"10.66.0.2 10.66.0.1 53", "10.66.0.3 10.66.0.1 52"})
 
@@ -227,7 +229,7 @@ def test_a_grant_for_a_pool_opens_no_other_prefix_of_the_gateway(link: Link, hol
     assert_arrivals(link, {"10.66.0.2 10.77.1.200 53"})
 
 
-def test_a_program_of_a_gateway_cannot_pose_as_a_device(link: Link) -> None:
+def test_a_program_on_a_gateway_cannot_spoof_a_device(link: Link) -> None:
     peer = "fd66::2"
     link.tables.write({}, [*OWN_PREFIXES, ip_network(IN_LAN[1])], pools=LANS)
     link.host.run("sysctl", "-qw", "net.ipv6.ip_nonlocal_bind=1")
@@ -247,7 +249,7 @@ def test_a_program_of_a_gateway_cannot_pose_as_a_device(link: Link) -> None:
         "insert rule inet wgmap_test_access inbound accept",
     ],
 )
-def test_damage_is_noticed_and_opens_nothing(link: Link, damage: str) -> None:
+def test_a_damaged_filter_is_detected_and_fails_closed(link: Link, damage: str) -> None:
     link.tables.write({SOURCE: "udp/53"}, OWN_PREFIXES)
     link.host.run("nft", damage)
     assert not link.tables.is_intact()
@@ -256,7 +258,7 @@ def test_damage_is_noticed_and_opens_nothing(link: Link, damage: str) -> None:
     assert_arrivals(link, {"10.66.0.2 10.66.0.1 54"})
 
 
-def test_the_next_run_finds_the_grants(link: Link) -> None:
+def test_a_restarted_agent_reads_the_grants_back_from_the_kernel(link: Link) -> None:
     assert link.tables.read_grants() is None
     grants: dict[IPNetwork, str] = {
         SOURCE: "* *,reply icmp icmp,reply tcp/22,to=10.77.1.0/25 udp/1-9,reply",
@@ -284,7 +286,7 @@ def test_many_peers_fit_into_one_transaction(link: Link) -> None:
     assert_arrivals(link, {"10.66.0.2 10.66.0.1 53"})
 
 
-def test_a_forged_reset_does_not_turn_a_connection_around(link: Link) -> None:
+def test_a_forged_tcp_reset_does_not_reverse_the_direction_of_a_connection(link: Link) -> None:
     """Conntrack believes segments that the filter drops, and picks a connection up midway."""
     source = "10.66.0.2"
     destination = "10.66.0.1"
@@ -360,7 +362,9 @@ def test_a_reply_needs_a_grant_for_its_port(link: Link, family: int) -> None:
         assert wait_until(partial(drain, client), "a reply arrives") == [b"53"]
 
 
-def test_a_late_answer_does_not_turn_a_connection_around(link: Link) -> None:
+def test_a_reply_after_the_conntrack_timeout_does_not_reverse_the_connections_direction(
+    link: Link,
+) -> None:
     """A server's datagram after conntrack's timeout looks like a connection of this host."""
     destination = "10.66.0.1"
     link.tables.write({SOURCE: "udp/52 udp/53"}, OWN_PREFIXES)
@@ -455,7 +459,7 @@ class Sessions:
         self._link.tables.update({self.peer: grants}, [self.peer])
 
     def forget(self) -> None:
-        """Empty the host's table. A peer does that to its own connections with forged segments."""
+        """Flush the host's conntrack table, as a peer can for its entries by forged segments."""
         with self._link.host.entered():
             conntrack.flush()
 
@@ -484,7 +488,7 @@ def assert_reset(sender: socket.socket, receiver: socket.socket) -> None:
         assert receiver.recv(100) == b""
 
 
-def test_allowed_connections_outlast_a_first_policy(link: Link, sessions: Sessions) -> None:
+def test_allowed_connections_survive_the_first_policy(link: Link, sessions: Sessions) -> None:
     ways = [("host", "peer"), ("peer", "host"), ("peer", "lan")]
     pairs = []
     for _ in ("the first policy", "another one after its removal"):
@@ -509,7 +513,7 @@ def test_allowed_connections_outlast_a_first_policy(link: Link, sessions: Sessio
 
 
 @pytest.mark.parametrize("was_tracking", [False, True])
-def test_a_source_port_keeps_no_forbidden_connection(
+def test_a_forbidden_connection_does_not_survive_by_using_an_allowed_source_port(
     link: Link, sessions: Sessions, was_tracking: bool
 ) -> None:
     """The peer may answer from port 22 and its neighbours, so it has connected from there."""
@@ -538,7 +542,9 @@ def test_a_source_port_keeps_no_forbidden_connection(
         assert_reset(second_end, first_end)
 
 
-def test_a_client_that_nothing_proves_is_reset(sessions: Sessions) -> None:
+def test_an_existing_connection_is_reset_if_its_client_side_cannot_be_proven(
+    sessions: Sessions,
+) -> None:
     unproven = [sessions.open("lan", "peer"), sessions.open("host", "peer", source_port=700)]
     own = sessions.open("host", "peer")
     accepted = sessions.open("peer", "host")
@@ -569,7 +575,7 @@ def test_an_older_connection_waits_for_its_tunnel_and_grants(
 
 
 @pytest.mark.slow
-def test_segments_wait_while_the_sockets_are_read(
+def test_tcp_segments_wait_while_the_filter_reads_the_hosts_sockets(
     sessions: Sessions, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client, server, _ = sessions.open("host", "peer")
@@ -586,7 +592,9 @@ def test_segments_wait_while_the_sockets_are_read(
 
 
 @pytest.mark.slow
-def test_a_saved_filter_treats_older_connections_alike(link: Link, sessions: Sessions) -> None:
+def test_a_saved_ruleset_treats_existing_connections_like_the_live_filter(
+    link: Link, sessions: Sessions
+) -> None:
     allowed = sessions.open("peer", "lan")
     forbidden = sessions.open("peer", "lan", 5432, source_port=22)
     sessions.start_filter(sessions.ssh)
@@ -598,7 +606,9 @@ def test_a_saved_filter_treats_older_connections_alike(link: Link, sessions: Ses
 
 
 @pytest.mark.slow
-def test_an_interrupted_adoption_is_repeated(link: Link, sessions: Sessions) -> None:
+def test_an_interrupted_adoption_of_existing_connections_is_repeated(
+    link: Link, sessions: Sessions
+) -> None:
     client, server, _ = sessions.open("host", "peer")
     link.tables.write({sessions.peer: sessions.ssh}, OWN_PREFIXES, picks_up=False)
     sessions.start_filter(sessions.ssh)
@@ -606,7 +616,9 @@ def test_an_interrupted_adoption_is_repeated(link: Link, sessions: Sessions) -> 
 
 
 @pytest.mark.slow
-def test_the_entry_of_a_former_client_opens_no_service(link: Link, sessions: Sessions) -> None:
+def test_the_conntrack_entry_of_a_former_client_opens_no_service(
+    link: Link, sessions: Sessions
+) -> None:
     sessions.start_filter(sessions.ssh)
     former = sessions.open("host", "peer", source_port=HIGH_PORT)
     link.tables.remove()

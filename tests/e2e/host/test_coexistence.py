@@ -86,7 +86,9 @@ async def site(machines: Site) -> AsyncIterator[Site]:
             yield machines
 
 
-async def test_forwarded_connections_fit_the_tunnel_without_icmp(site: Site) -> None:
+async def test_mss_clamping_fits_forwarded_connections_into_the_tunnel_without_icmp(
+    site: Site,
+) -> None:
     for address, header_bytes in ROUTED_TO_PEER.items():
         with site.peer.entered():
             listener = socket.create_server(("", 0), family=socket.AF_INET6, dualstack_ipv6=True)
@@ -98,7 +100,9 @@ async def test_forwarded_connections_fit_the_tunnel_without_icmp(site: Site) -> 
 
 
 @pytest.mark.parametrize("change", ["| 0x10000", "& 0xffffc0ff | 0x100"], ids=["calico", "mwan3"])
-async def test_only_tunnels_pass_the_exit_whatever_bits_others_set(site: Site, change: str) -> None:
+async def test_only_tunnel_packets_bypass_the_exit_node_whatever_marks_other_programs_set(
+    site: Site, change: str
+) -> None:
     marking = f"type route hook output priority mangle; meta mark set meta mark {change};"
     site.router.run(
         "nft",

@@ -1,4 +1,4 @@
-"""The shares of connections in a real kernel. Each UDP packet here opens a connection."""
+"""Per-sender conntrack quotas in a real kernel. Each UDP packet here opens a connection."""
 
 import itertools
 import socket
@@ -85,7 +85,7 @@ class Host:
         return passed
 
     def _count_arrivals(self) -> int:
-        """The last packet has an open connection, so it passes whatever is used up."""
+        """Count the packets that arrive. The last has an open connection, so no quota drops it."""
         self._send(Endpoint(self.overlay[2], PORT), self.overlay[1], b"end")
         return len(list(iter(lambda: self._server.recv(8), b"end")))
 
@@ -102,14 +102,16 @@ def host(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Ite
         yield Host(bed, request.param, stack)
 
 
-def test_each_peer_has_a_share_which_a_new_setting_changes(host: Host) -> None:
+def test_each_peer_has_a_conntrack_quota_that_a_new_setting_changes(host: Host) -> None:
     host.limit(Limits(total=10_000, share=20))
     assert [host.flood(sender) for sender in (0, 0, 1, KNOWN, KNOWN + 1)] == [20, 0, 20, 20, 0]
     host.limit(Limits(total=10_000, share=30))
     assert host.flood(0) == 30
 
 
-def test_a_connection_that_is_picked_up_on_our_side_counts_for_its_peer(host: Host) -> None:
+def test_a_connection_picked_up_midstream_on_our_side_counts_towards_its_peers_quota(
+    host: Host,
+) -> None:
     host.limit(Limits(total=10_000, share=20))
     assert host.send_first(0) == FLOOD, "the host's own connections have no limit"
     rules = f"type filter hook output priority 0; ct label set {MIDWAY};"
@@ -117,12 +119,14 @@ def test_a_connection_that_is_picked_up_on_our_side_counts_for_its_peer(host: Ho
     assert [host.send_first(0), host.flood(0), host.send_first(1)] == [20, 0, 20]
 
 
-def test_busy_senders_leave_a_reserve_and_all_fit_the_table(host: Host) -> None:
+def test_busy_senders_leave_a_reserve_and_all_quotas_fit_the_conntrack_table(host: Host) -> None:
     host.limit(Limits(total=30, share=12))
     assert [host.flood(sender) for sender in range(6)] == [12, 12, QUIET, QUIET, QUIET, 0]
 
 
-def test_a_host_that_forwards_nothing_has_shares_and_a_reserve(host: Host, tmp_path: Path) -> None:
+def test_a_host_that_forwards_nothing_has_conntrack_quotas_and_a_reserve(
+    host: Host, tmp_path: Path
+) -> None:
     host.limit(Limits(total=30, share=10), forwards=False)
     passed = [host.flood(sender) for sender in (0, 0, 1, 2, 3, 4, 5)]
     assert passed == [QUIET + 10, 0, QUIET + 10, QUIET, QUIET, QUIET, 0]
@@ -131,7 +135,7 @@ def test_a_host_that_forwards_nothing_has_shares_and_a_reserve(host: Host, tmp_p
     host.namespace.run("nft", "-f", str(saved))
 
 
-def test_the_ports_for_one_destination_are_shared(
+def test_each_sender_gets_a_quota_of_the_nat_ports_for_one_destination(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connections, "EXIT_PORTS", range(72))
@@ -141,7 +145,7 @@ def test_the_ports_for_one_destination_are_shared(
 
 
 @pytest.mark.parametrize("forwards", [True, False])
-def test_connections_that_no_longer_count_still_have_a_rate(
+def test_connections_that_no_longer_count_towards_a_quota_are_still_rate_limited(
     host: Host, forwards: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     freeze_rates(monkeypatch)
@@ -150,7 +154,9 @@ def test_connections_that_no_longer_count_still_have_a_rate(
     assert [host.flood(sender) for sender in (0, 0, 1)] == [20, 0, 20]
 
 
-def test_a_saved_ruleset_names_the_refused_and_loads(host: Host, tmp_path: Path) -> None:
+def test_a_saved_ruleset_lists_the_refused_senders_and_loads_again(
+    host: Host, tmp_path: Path
+) -> None:
     host.limit(Limits(total=10_000, share=20))
     host.flood(0, host.internet[1])
     saved = host.namespace.run("nft", "list ruleset")
@@ -161,7 +167,7 @@ def test_a_saved_ruleset_names_the_refused_and_loads(host: Host, tmp_path: Path)
     host.namespace.run("nft", "-f", str(file))
 
 
-def test_a_peer_gains_nothing_by_splitting_its_network(host: Host) -> None:
+def test_a_peer_gets_no_larger_conntrack_quota_by_splitting_its_prefix(host: Host) -> None:
     host.limit(Limits(total=10_000, share=20))
     network = host.senders[0]
     assert host.flood(0) == 20
@@ -177,7 +183,9 @@ def test_a_peer_gains_nothing_by_splitting_its_network(host: Host) -> None:
     assert (Kind.OWNER, network) not in elements
 
 
-def test_only_a_few_flows_of_a_tunnel_that_changes_its_port_are_answered_ones(host: Host) -> None:
+def test_a_tunnel_that_changes_its_port_gets_only_a_few_replied_conntrack_entries(
+    host: Host,
+) -> None:
     host.limit(Limits(total=10_000, share=1_000))
     rules = f"type filter hook output priority 0; udp sport {PORT} ct direction reply counter;"
     host.namespace.run("nft", f"table inet answered {{ chain watch {{ {rules} }}; }}")

@@ -45,7 +45,7 @@ def receive(port: DataPort, what: str) -> tuple[Endpoint, bytes]:
     return received.source, received.data
 
 
-def test_only_our_messages_arrive_and_wireguard_gets_all(
+def test_the_agent_receives_only_its_own_messages_and_wireguard_receives_all_datagrams(
     hosts: tuple[Namespace, Namespace], family: socket.AddressFamily
 ) -> None:
     here, there = (Endpoint(ip_address(address), PORT) for address in ADDRESSES[family])
@@ -69,7 +69,7 @@ def test_only_our_messages_arrive_and_wireguard_gets_all(
         sock.close()
 
 
-def test_an_answer_leaves_from_the_address_that_was_written_to(
+def test_a_reply_uses_the_requests_destination_address_as_its_source(
     hosts: tuple[Namespace, Namespace], family: socket.AddressFamily
 ) -> None:
     here, there = (Endpoint(ip_address(address), PORT) for address in ADDRESSES[family])

@@ -1,4 +1,4 @@
-"""The limits of the name service's sockets on connections and work."""
+"""Connection limits and rate limits of the agent's DNS listener."""
 
 import asyncio
 import os
@@ -98,7 +98,7 @@ async def test_a_further_connection_evicts_the_oldest_and_udp_goes_on(
         writer.close()
 
 
-async def test_one_packet_is_one_query(queries: list[Message]) -> None:
+async def test_one_udp_packet_yields_only_one_dns_query(queries: list[Message]) -> None:
     last = dns.message.make_query("a2.wgmap", "A")
     with socket.socket(type=socket.SOCK_DGRAM) as client:
         client.setsockopt(socket.SOL_UDP, UDP_SEGMENT, len(QUERY.to_wire()))
@@ -126,7 +126,7 @@ async def test_udp_and_tcp_share_a_rate_limit(
         assert len(queries) == 5 * second
 
 
-async def test_pipelined_queries_leave_a_reserve(
+async def test_pipelined_dns_queries_leave_a_reserve_for_other_clients(
     queries: list[Message], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dns_listener, "now", lambda: 1)
@@ -136,7 +136,7 @@ async def test_pipelined_queries_leave_a_reserve(
 
 
 @pytest.mark.parametrize("clients", ["users", "users at the socket's port", "containers"])
-def test_each_client_has_a_share_and_quiet_ones_a_reserve(
+def test_each_dns_client_has_a_rate_limit_and_quiet_clients_have_a_reserve(
     clients: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     freeze_rates(monkeypatch)
@@ -191,7 +191,7 @@ async def test_a_port_that_was_taken_is_bound_once_it_is_free() -> None:
     await listener.close()
 
 
-async def test_a_gateway_limits_the_connections_of_each_device_and_has_room_for_another(
+async def test_a_gateway_limits_dns_connections_per_device_and_still_accepts_another_device(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(dns_listener, "IDLE_TIMEOUT_S", None)
@@ -219,7 +219,7 @@ async def test_a_gateway_limits_the_connections_of_each_device_and_has_room_for_
         assert await is_served(255)
 
 
-async def test_a_device_keeps_its_place_while_the_members_resolver_works_for_it(
+async def test_a_device_keeps_its_connection_while_the_upstream_resolver_handles_its_query(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     key = PrivateKey.generate().public

@@ -1,4 +1,4 @@
-"""A gateway's table in a real kernel: whom it confines, and the limits on floods."""
+"""A gateway's nftables table in a real kernel: isolation of devices, and rate limits on floods."""
 
 import os
 import re
@@ -71,8 +71,8 @@ def frozen_limits(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def count_passing_probes(known: list[Endpoint]) -> int:
     """Send the device's handshakes amid a flood from many addresses; return how many pass."""
-    strangers = (Endpoint(ip_address("198.18.0.1") + n, 9) for n in range(NEW_HANDSHAKES))
-    packets = [build_packet(source, GATEWAY, HANDSHAKE) for source in (*strangers, DEVICE)]
+    unknown_sources = (Endpoint(ip_address("198.18.0.1") + n, 9) for n in range(NEW_HANDSHAKES))
+    packets = [build_packet(source, GATEWAY, HANDSHAKE) for source in (*unknown_sources, DEVICE)]
     with netbed("hr") as bed:
         gateway = bed.namespace("gw")
         internet = bed.namespace("net")
@@ -102,7 +102,7 @@ def count_passing_probes(known: list[Endpoint]) -> int:
 
 def test_a_flood_from_many_addresses_leaves_the_reserve_of_known_endpoints() -> None:
     assert count_passing_probes([DEVICE]) == PROBES
-    assert count_passing_probes([]) < PROBES  # The control: as a stranger it loses some.
+    assert count_passing_probes([]) < PROBES  # The control: as an unknown endpoint it loses some.
 
 
 @pytest.mark.usefixtures("frozen_limits")
@@ -134,7 +134,7 @@ def test_the_handshakes_of_local_users_have_a_limit_and_the_agents_have_none() -
 
 
 @pytest.mark.parametrize("is_exit", [False, True])
-def test_a_flush_lets_no_device_into_other_networks(is_exit: bool) -> None:
+def test_an_nftables_flush_lets_no_device_into_other_networks(is_exit: bool) -> None:
     """Nothing repairs the table here. Allowed packets come last, so none is still on its way."""
     own_address = "172.31.0.1"
     lan_address = "10.66.200.9"
@@ -209,7 +209,7 @@ def test_only_tunnels_reach_the_resolver(interface: str, arrives: bool) -> None:
 
 
 @pytest.mark.parametrize(
-    ("devices", "packets", "taken", "has_room"),
+    ("devices", "packets", "taken", "has_capacity"),
     [
         (1, DNS_PACKET_BURST, DNS_PACKET_BURST, True),
         (6, DNS_PACKET_BURST, 6 * QUIET_DNS_PACKET_BURST + BUSY_DNS_PACKETS_PER_S, True),
@@ -219,7 +219,7 @@ def test_only_tunnels_reach_the_resolver(interface: str, arrives: bool) -> None:
 )
 @pytest.mark.usefixtures("frozen_limits")
 def test_queries_beyond_a_common_limit_go_to_the_members_resolver(
-    devices: int, packets: int, taken: int, has_room: bool
+    devices: int, packets: int, taken: int, has_capacity: bool
 ) -> None:
     newcomer, *senders = (POOL[2 + number] for number in range(1 + devices))
     resolver = Endpoint(POOL[1], 53)
@@ -252,7 +252,7 @@ def test_queries_beyond_a_common_limit_go_to_the_members_resolver(
         shortcut = build_packet(Endpoint(newcomer, 40000), resolver._replace(port=342), b"direct")
         raw.sendto(shortcut, (str(resolver.address), 0))
         assert sum(map(reaches_agent, packets * senders)) == taken
-        assert reaches_agent(newcomer) == has_room
+        assert reaches_agent(newcomer) == has_capacity
 
 
 def count_arrivals(
@@ -294,7 +294,7 @@ def count_arrivals(
     return counts
 
 
-def test_each_device_has_a_share_of_connections() -> None:
+def test_each_device_has_a_conntrack_quota() -> None:
     settings = SETTINGS._replace(connections_per_prefix=10)
     floods = ([Endpoint(POOL[number], port) for port in range(1, 30)] for number in (3, 4))
     assert count_arrivals(settings, Endpoint(POOL[1], 7), *floods, link_is="interface") == [10, 10]
@@ -302,7 +302,9 @@ def test_each_device_has_a_share_of_connections() -> None:
 
 @pytest.mark.usefixtures("frozen_limits")
 @pytest.mark.parametrize(("nat", "share"), [("198.18.0.1", PORT_BLOCK_BURST), ("198.19.0.1", 0)])
-def test_customers_behind_a_named_nat_have_their_own_handshakes(nat: str, share: int) -> None:
+def test_customers_behind_a_configured_cgnat_have_separate_handshake_limits(
+    nat: str, share: int
+) -> None:
     settings = SETTINGS._replace(carrier_nats=(ip_network("198.18.0.0/24"),))
     blocks = range(1024, 1280), range(1280, 1536)
     floods = ([Endpoint(ip_address(nat), port) for port in block] for block in blocks)
@@ -311,7 +313,7 @@ def test_customers_behind_a_named_nat_have_their_own_handshakes(nat: str, share:
 
 
 @pytest.mark.usefixtures("frozen_limits")
-def test_one_ipv6_customer_leaves_handshakes_to_the_others() -> None:
+def test_one_ipv6_customer_cannot_exhaust_the_handshake_limit_of_others() -> None:
     flood = [Endpoint.parse(f"[3fff:0:0:{subnet:x}::1]:9") for subnet in range(256)]
     device = [Endpoint.parse("[3fff:0:0:100::1]:9")]
     target = GATEWAY._replace(address=ip_address("2001:db8::1"))
@@ -319,7 +321,7 @@ def test_one_ipv6_customer_leaves_handshakes_to_the_others() -> None:
 
 
 @pytest.mark.usefixtures("frozen_limits")
-def test_the_members_resolver_gets_only_a_share_of_each_device_and_of_the_peers() -> None:
+def test_queries_to_the_members_resolver_are_rate_limited_per_device_and_for_peers() -> None:
     resolver = Endpoint(POOL[1], 53)
     flood, other, peer = (
         [Endpoint(address, 9)] * (DNS_PACKET_BURST + 10)
@@ -358,7 +360,7 @@ def test_a_sender_takes_only_a_few_connections_of_the_members_resolver(senders: 
             connect(honest)
 
 
-def test_the_outer_flow_of_a_device_can_be_evicted() -> None:
+def test_the_conntrack_entry_of_a_devices_tunnel_can_be_evicted() -> None:
     with netbed("of") as bed:
         gateway = bed.namespace("gw")
         internet = bed.namespace("net")

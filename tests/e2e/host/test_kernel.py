@@ -98,7 +98,9 @@ async def repair(kernel: Kernel, state: State) -> int:
     return len(changes)
 
 
-async def test_everything_is_made_and_read_back(kernel: Kernel, host: Namespace) -> None:
+async def test_the_desired_kernel_state_is_created_and_read_back(
+    kernel: Kernel, host: Namespace
+) -> None:
     assert await repair(kernel, desired()) == len(desired())
     assert await repair(kernel, desired()) == 0
     assert "src 10.66.1.1" in host.ip("route", "get", "10.66.2.1")
@@ -120,7 +122,7 @@ async def test_everything_is_made_and_read_back(kernel: Kernel, host: Namespace)
         "tc filter del dev {t} ingress",
     ],
 )
-async def test_what_others_do_is_noticed_and_repaired(
+async def test_changes_by_other_programs_are_detected_and_repaired(
     kernel: Kernel, host: Namespace, bed: Netbed, fault: str
 ) -> None:
     await repair(kernel, desired())
@@ -152,7 +154,7 @@ async def test_a_missing_kernel_module_is_named(
 
 
 @pytest.mark.parametrize("peer", [PEER4, PEER6], ids=["ipv4", "ipv6"])
-async def test_a_narrow_route_limits_connected_sockets_and_forwarded_packets(
+async def test_a_route_with_a_small_mtu_limits_connected_sockets_and_forwarded_packets(
     kernel: Kernel, host: Namespace, bed: Netbed, peer: IPNetwork
 ) -> None:
     guest = bed.namespace("g")
@@ -174,7 +176,7 @@ async def test_a_narrow_route_limits_connected_sockets_and_forwarded_packets(
     assert f"mtu={NARROW_MTU}" in answer.replace(" = ", "=")
 
 
-async def test_what_is_left_over_goes_and_what_is_not_ours_stays(
+async def test_stale_kernel_entries_are_removed_and_foreign_entries_stay(
     kernel: Kernel, host: Namespace, bed: Netbed
 ) -> None:
     await repair(kernel, desired())
@@ -222,7 +224,7 @@ async def test_our_own_changes_are_not_reported(kernel: Kernel, host: Namespace)
     await eventually(lambda: kernel.changed() is Changed.STATE, "somebody else's element")
 
 
-def test_elements_outlive_a_rewrite_of_the_rules(bed: Netbed) -> None:
+def test_nftables_set_elements_survive_a_rewrite_of_the_rules(bed: Netbed) -> None:
     """There are more elements than fit into one transaction, and a set for each length."""
     hosts = [ipaddress.ip_network((int(PEER6.network_address) + n, 128)) for n in range(2500)]
     prefixes = {*hosts, PEER4, *(PEER4.supernet(new_prefix=length) for length in range(1, 32))}

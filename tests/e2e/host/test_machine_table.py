@@ -1,6 +1,7 @@
-"""The table of a shared gateway's machine in a real kernel, against root in a tenant's namespace.
+"""The nftables table of a shared gateway's machine, against root in a tenant's namespace.
 
-The first tests walk the table "Machine of a shared gateway" of docs/packet-filter.md, cell by cell.
+The first tests check each cell of the table "Machine of a shared gateway" in
+docs/internals/packet-filter.md.
 """
 
 import itertools
@@ -23,12 +24,12 @@ from wgmap.checksum import internet_checksum
 from wgmap.net.rawport import build_packet
 from wgmap.protocol import nat_probe
 from wgmap.protocol.shared_gateways import TenantBytes
-from wgmap_agent.tenants import machine_rules, neighbours, unanswered
-from wgmap_agent.tenants.addresses import HARDWARE_ADDRESS, link_of
-from wgmap_agent.tenants.config import TenantsConfig
-from wgmap_agent.tenants.machine_rules import FRAGMENT_BURST, Machine, Shares, Tenant
-from wgmap_agent.tenants.machine_table import NAME, MachineTable
-from wgmap_agent.tenants.slots import Slots
+from wgmap_agent.shared_gateway import machine_rules, neighbours, unanswered
+from wgmap_agent.shared_gateway.addresses import HARDWARE_ADDRESS, link_of
+from wgmap_agent.shared_gateway.config import TenantsConfig
+from wgmap_agent.shared_gateway.machine_rules import FRAGMENT_BURST, Machine, Shares, Tenant
+from wgmap_agent.shared_gateway.machine_table import NAME, MachineTable
+from wgmap_agent.shared_gateway.slots import Slots
 from wgmap_chaos.lab.namespace import socket_in
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow]
@@ -150,7 +151,7 @@ class Site:
         self.send(self.inside[tenant], f"{tenant.address}:{port}", destination, *messages)
 
     def settle(self) -> None:
-        """Follow earlier packets through this processor's queue, once for each hop of theirs."""
+        """Wait until earlier packets have left this CPU's backlog queue, once for each hop."""
         for _ in range(2):
             self._marker.sendto(b"marker", ("::1", 9))
             taken(lambda: self._marker.recv(100), "the marker")
@@ -159,11 +160,11 @@ class Site:
 @pytest.fixture
 def site(monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
     freeze_rates(monkeypatch)
-    processors = os.sched_getaffinity(0)
+    cpus = os.sched_getaffinity(0)
     with netbed("mt") as bed, ExitStack() as stack:
         made = Site(bed, stack)
-        stack.callback(os.sched_setaffinity, 0, processors)
-        os.sched_setaffinity(0, {min(processors)})
+        stack.callback(os.sched_setaffinity, 0, cpus)
+        os.sched_setaffinity(0, {min(cpus)})
         yield made
 
 
@@ -172,7 +173,9 @@ def source_of(sock: socket.socket) -> str:
     return f"{address.removeprefix('::ffff:')}:{port}"
 
 
-def test_a_tenant_has_only_the_listed_ways_and_a_flush_opens_no_other(site: Site) -> None:
+def test_a_tenant_reaches_only_the_listed_destinations_even_after_an_nftables_flush(
+    site: Site,
+) -> None:
     receivers = [
         site.listen(site.outside, 7000),
         site.listen(site.outside, 7001),
@@ -201,7 +204,7 @@ def test_a_tenant_has_only_the_listed_ways_and_a_flush_opens_no_other(site: Site
     assert reached(ACME, f"{ACME.address}:40001") == set(DESTINATIONS)
 
 
-def test_only_a_dropped_answer_to_a_handshake_names_its_client(site: Site) -> None:
+def test_only_a_dropped_handshake_response_records_its_clients_address(site: Site) -> None:
     def clients() -> list[str]:
         with site.machine.entered():
             return list(map(str, unanswered.read(())))
@@ -216,7 +219,7 @@ def test_only_a_dropped_answer_to_a_handshake_names_its_client(site: Site) -> No
     assert clients() == []
 
 
-def test_the_exit_does_not_lead_to_the_api_that_the_supervisor_asks(site: Site) -> None:
+def test_a_tenants_exit_cannot_reach_the_api_that_the_supervisor_queries(site: Site) -> None:
     for port, passes in ((8443, False), (443, True)):
         with socket_in(site.inside[ACME].name, socket.AF_INET, socket.SOCK_STREAM) as client:
             client.setblocking(False)
@@ -279,7 +282,7 @@ def test_a_link_carries_neither_ipv6_nor_arp(site: Site) -> None:
     assert count_arrivals() == (1, 1)
 
 
-def test_a_flood_gets_only_the_share_of_its_tenant_and_port(site: Site) -> None:
+def test_a_flood_is_rate_limited_per_tenant_and_port(site: Site) -> None:
     site.fit(shares=Shares(packets_per_s=20))
     outside = site.listen(site.outside, 7000)
     for tenant in (ACME, BOLT):
@@ -290,7 +293,7 @@ def test_a_flood_gets_only_the_share_of_its_tenant_and_port(site: Site) -> None:
             assert 1 + len(drain(outside)) == 20
             site.send(site.outside, INTERNET, outer, *[INITIATION] * 50)
             assert len(drain(inside)) == 20
-            # Strangers have not used up the share of the sessions. The exit has none.
+            # Unknown senders have not used up the sessions' rate limit. The exit has no limit.
             site.send(site.outside, INTERNET, outer, *[DATA] * 50)
             assert len(drain(inside)) == (0 if port == 40000 else 20)
 
@@ -303,10 +306,10 @@ def test_a_flood_gets_only_the_share_of_its_tenant_and_port(site: Site) -> None:
     assert after["bolt"].exit_out - before["bolt"].exit_out == 100_000
 
 
-def test_strangers_stop_neither_each_other_nor_the_control_tunnel(
+def test_unknown_senders_starve_neither_each_other_nor_the_control_tunnel(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(machine_rules, "STRANGER_PACKETS_PER_S", 5, raising=False)
+    monkeypatch.setattr(machine_rules, "NO_SESSION_PACKETS_PER_S", 5, raising=False)
     site.fit(shares=Shares(packets_per_s=20))
     sources = (f"198.51.100.{number}:7000" for number in itertools.count(1))
     ways = {20000: f"{FLOATING}:20000", 51820: f"{OWN}:20001", 51823: f"{OWN}:20002"}
@@ -373,7 +376,9 @@ def test_a_tenant_gets_only_its_share_of_connections_and_fragments(site: Site) -
         assert whole == FRAGMENT_BURST // 2
 
 
-def test_the_counters_are_exact_and_a_stranger_adds_only_other_bytes(site: Site) -> None:
+def test_usage_counters_are_exact_and_an_unknown_sender_adds_only_to_other_bytes(
+    site: Site,
+) -> None:
     outside = site.listen(site.outside, 7000)
     gateway = site.listen(site.inside[ACME], 20000)
     site.listen(site.inside[ACME], 40000)
@@ -385,11 +390,13 @@ def test_the_counters_are_exact_and_a_stranger_adds_only_other_bytes(site: Site)
     for port in range(3):  # A device gains nothing by changing its endpoint.
         site.send(site.outside, f"203.0.113.7:{8000 + port}", f"{FLOATING}:20000", DATA)
 
-    stranger = "198.51.100.1:7000"
-    site.send(site.outside, stranger, exit_port, DATA)
-    site.send(site.outside, stranger, f"{FLOATING}:20000", FORGED_DATA, INITIATION, INITIATION * 2)
-    site.send(site.outside, stranger, f"{FLOATING}:20003", DATA)
-    site.send_as(ACME, 20000, stranger, COOKIE)
+    unknown_sender = "198.51.100.1:7000"
+    site.send(site.outside, unknown_sender, exit_port, DATA)
+    site.send(
+        site.outside, unknown_sender, f"{FLOATING}:20000", FORGED_DATA, INITIATION, INITIATION * 2
+    )
+    site.send(site.outside, unknown_sender, f"{FLOATING}:20003", DATA)
+    site.send_as(ACME, 20000, unknown_sender, COOKIE)
     assert drain(gateway) == [DATA, DATA, DATA, INITIATION]
     counted = TenantBytes(
         start["acme"].epoch, 3000, 1120, exit_in=2000, exit_out=1000, other_in=176, other_out=92
@@ -416,7 +423,7 @@ def test_the_data_and_control_ports_and_dns_are_counted(site: Site) -> None:
     assert counted == TenantBytes(counted.epoch, other_in=6000, other_out=3000)
 
 
-def test_no_bytes_pass_free_behind_a_handshake_or_cookie(site: Site) -> None:
+def test_bytes_appended_to_a_handshake_or_cookie_do_not_evade_accounting(site: Site) -> None:
     gateway = site.listen(site.inside[ACME], 20000)
     site.listen(site.outside, 7000)
     site.send(site.outside, INTERNET, f"{FLOATING}:20000", INITIATION, tail=1000)
@@ -456,7 +463,7 @@ def test_a_tenant_sends_icmp_errors_only_about_its_own_connections(site: Site) -
 
 
 def test_the_next_tenant_in_a_slot_inherits_no_connection(site: Site, tmp_path: Path) -> None:
-    """Stolen servers can give a signed tenant's slot to their own tenant, even under its ID."""
+    """A compromised server can give a signed tenant's slot to its own, even under the same ID."""
     server = site.listen(site.outside, 7000)
     sources = {}
     for tenant in (ACME, BOLT):
@@ -469,15 +476,15 @@ def test_the_next_tenant_in_a_slot_inherits_no_connection(site: Site, tmp_path: 
         slots.disconnect(ACME.slot)
         site.stack.callback(slots.remove, ACME.slot)
         slots.create(ACME.slot)
-    with socket_in(f"{prefix}{ACME.slot}", socket.AF_INET) as thief:
-        thief.bind(("", 40000))
+    with socket_in(f"{prefix}{ACME.slot}", socket.AF_INET) as attacker:
+        attacker.bind(("", 40000))
         for source in sources.values():
             site.send(site.outside, INTERNET, source, b"secret")
         assert drain(bystander) == [b"secret"]
-        assert drain(thief) == []
+        assert drain(attacker) == []
 
 
-def test_sessions_outlast_a_flush_and_the_counters_get_a_new_epoch(site: Site) -> None:
+def test_sessions_survive_an_nftables_flush_and_the_counters_get_a_new_epoch(site: Site) -> None:
     gateway = site.listen(site.inside[ACME], 20000)
     site.send_as(ACME, 20000, INTERNET, RESPONSE)
     before = site.table.read_counters()["acme"]
@@ -504,8 +511,10 @@ def test_replies_to_the_exit_never_reach_the_machine_during_a_flush(site: Site) 
 
 
 @pytest.mark.parametrize("kind", ["nud permanent", "nud noarp extern_learn"])
-def test_a_namespace_with_too_many_neighbours_is_found(site: Site, kind: str) -> None:
-    # Such entries take no room from the other namespaces of the machine that runs this test.
+def test_a_namespace_with_too_many_neighbour_table_entries_is_detected(
+    site: Site, kind: str
+) -> None:
+    # Such entries take no space from the other namespaces of the machine that runs this test.
     lines = (
         f"neighbour add {network[number]} lladdr {HARDWARE_ADDRESS} dev eth0 {kind}"
         for network in map(ip_network, ("10.9.0.0/16", "2001:db8::/64"))

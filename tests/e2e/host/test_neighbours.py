@@ -1,4 +1,4 @@
-"""The agent's rules against packets that a neighbour on the underlay has built by hand."""
+"""The agent's anti-spoofing rules against packets that a neighbour on the underlay has crafted."""
 
 import itertools
 import socket
@@ -101,7 +101,9 @@ def bound(namespace: Namespace, family: int, address: str, port: int = 0) -> soc
 
 @pytest.mark.parametrize("addresses", [IPV4, IPV6], ids=["ipv4", "ipv6"])
 @pytest.mark.parametrize("port", [SERVICE_PORT, DATA_PORT, CONTROL_PORT])
-def test_a_neighbour_cannot_pose_as_a_peer(link: Link, addresses: Addresses, port: int) -> None:
+def test_an_underlay_neighbour_cannot_spoof_a_peer(
+    link: Link, addresses: Addresses, port: int
+) -> None:
     """Only the tunnels' packets may come from the overlay's addresses, in several fragments too."""
     sources = addresses.peer, addresses.local, addresses.neighbour
     expected = set(sources[1:] if port == SERVICE_PORT else sources)
@@ -113,7 +115,7 @@ def test_a_neighbour_cannot_pose_as_a_peer(link: Link, addresses: Addresses, por
 
 
 @pytest.mark.parametrize("addresses", [IPV4, IPV6], ids=["ipv4", "ipv6"])
-def test_a_flush_lets_no_neighbour_pose_as_a_peer(addresses: Addresses) -> None:
+def test_an_nftables_flush_lets_no_underlay_neighbour_spoof_a_peer(addresses: Addresses) -> None:
     """Nothing repairs the table here, so only its owned twin can drop the forged packet."""
     with netbed("wf") as bed:
         host, neighbour = bed.namespace("h"), bed.namespace("n")
@@ -145,7 +147,7 @@ def test_a_flush_lets_no_neighbour_pose_as_a_peer(addresses: Addresses) -> None:
             assert first_source() == addresses.peer, "the twin goes with its table"
 
 
-def test_a_neighbour_cannot_pose_as_a_peer_with_a_mapped_address(link: Link) -> None:
+def test_an_underlay_neighbour_cannot_spoof_a_peer_with_an_ipv4_mapped_address(link: Link) -> None:
     with link.neighbour.entered():
         raw = socket.socket(socket.AF_INET6, socket.SOCK_RAW, socket.IPPROTO_RAW)
     service = Endpoint(ip_address(IPV6.host), SERVICE_PORT)
@@ -159,7 +161,7 @@ def test_a_neighbour_cannot_pose_as_a_peer_with_a_mapped_address(link: Link) -> 
 @pytest.mark.parametrize(
     ("addresses", "kind"), [(IPV4, 3), (IPV6, 1), (IPV6, 100)], ids=["ipv4", "ipv6", "unassigned"]
 )
-def test_a_neighbour_sends_no_errors_about_tunnels(
+def test_an_underlay_neighbour_cannot_forge_icmp_errors_about_tunnel_traffic(
     link: Link, addresses: Addresses, kind: int
 ) -> None:
     is_ipv6 = addresses is IPV6

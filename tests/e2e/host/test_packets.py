@@ -37,7 +37,7 @@ def opened(host: Namespace, name: str) -> Tun:
 
 
 @pytest.mark.parametrize(("own", "peer"), [("10.66.1.1", "10.66.2.1"), ("fd66::1", "fd66::2")])
-def test_a_senders_packet_comes_out_and_it_hears_why_it_is_rejected(
+def test_a_packet_is_read_from_the_tun_and_its_rejection_reaches_the_sender_as_icmp(
     bed: Netbed, host: Namespace, own: str, peer: str
 ) -> None:
     name = bed.name("t")
@@ -77,7 +77,7 @@ def test_a_senders_packet_comes_out_and_it_hears_why_it_is_rejected(
         resource.close()
 
 
-def test_a_tun_stays_and_is_one_agents(bed: Netbed, host: Namespace) -> None:
+def test_the_tun_is_persistent_and_only_one_agent_can_open_it(bed: Netbed, host: Namespace) -> None:
     name = bed.name("t")
     device = opened(host, name)
     with host.entered():
@@ -90,7 +90,9 @@ def test_a_tun_stays_and_is_one_agents(bed: Netbed, host: Namespace) -> None:
     assert name not in host.ip("link")
 
 
-def test_a_tun_that_others_removed_says_so(bed: Netbed, host: Namespace) -> None:
+def test_a_tun_that_another_program_removed_reports_its_removal(
+    bed: Netbed, host: Namespace
+) -> None:
     device = opened(host, bed.name("t"))
     assert device.take() is None
     host.ip("link", "del", bed.name("t"))

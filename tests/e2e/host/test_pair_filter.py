@@ -127,7 +127,7 @@ class Agent(threading.Thread):
                 maintenance.cancel()
 
     def poll(self) -> None:
-        """Ask the server for its changes now."""
+        """Poll the map server for its changes now."""
         self._client.start(now())
         self._flush()
 
@@ -194,7 +194,7 @@ class Site:
         self.agent.call(lambda: None)
 
     def allow(self, client: Node, server: Node, services: str) -> None:
-        """Change the rights of a pair, and wait until the filter has them."""
+        """Change the grants of a pair of peers, and wait until the filter has them."""
         self.agent.call(lambda: self.server.allow(client.tag, server.tag, services))
         self.agent.call(self.agent.poll)
         key = Pair(ip_address(client.addresses[0]).packed, ip_address(server.addresses[0]).packed)
@@ -351,7 +351,9 @@ DIRECTIONS = [
 
 
 @pytest.mark.parametrize(("source", "destination"), DIRECTIONS)
-def test_only_the_services_of_a_pair_arrive(site: Site, source: str, destination: str) -> None:
+def test_only_the_services_granted_to_a_pair_of_peers_are_reachable(
+    site: Site, source: str, destination: str
+) -> None:
     client = getattr(site, source)
     server = getattr(site, destination)
     site.allow(client, server, "tcp/80 udp/80")
@@ -367,7 +369,7 @@ def test_only_the_services_of_a_pair_arrive(site: Site, source: str, destination
 
 @pytest.mark.parametrize("family", [0, 1])
 @pytest.mark.parametrize(("source", "destination"), DIRECTIONS)
-def test_first_packets_arrive_once_and_are_judged(
+def test_first_packets_are_filtered_and_delivered_only_once(
     site: Site, source: str, destination: str, family: int
 ) -> None:
     client = getattr(site, source)
@@ -404,7 +406,7 @@ def test_dns_and_exits_need_no_lookup(site: Site) -> None:
     assert outcome(site.phone, site.host, "udp/53") is PROHIBITED
 
 
-def test_the_errors_of_an_allowed_connection_pass(site: Site) -> None:
+def test_icmp_errors_of_an_allowed_connection_are_forwarded(site: Site) -> None:
     site.allow(site.host, site.phone, "udp/80")
     with open_socket(site.host.name, site.phone.addresses[0], "udp") as client:
         client.connect((site.phone.addresses[0], 80))
@@ -414,7 +416,7 @@ def test_the_errors_of_an_allowed_connection_pass(site: Site) -> None:
             client.recv(10)
 
 
-def test_a_change_cuts_only_what_it_forbids(site: Site) -> None:
+def test_a_policy_change_cuts_only_the_connections_that_it_forbids(site: Site) -> None:
     site.allow(site.phone, site.host, "tcp/22 tcp/80")
     with (
         connection(site.phone, site.host, 22) as cut,
@@ -467,7 +469,9 @@ def pairs_map(site: Site) -> tuple[str, ...]:
 
 
 @pytest.mark.parametrize("destination", ["host", "tablet"])
-def test_a_cut_connection_cannot_be_turned_around(site: Site, destination: str) -> None:
+def test_a_cut_connection_cannot_be_revived_in_the_reverse_direction(
+    site: Site, destination: str
+) -> None:
     """The client makes conntrack forget, so that the server's next segment is the first."""
     server = getattr(site, destination)
     site.allow(site.phone, server, "tcp/22")
@@ -482,7 +486,7 @@ def test_a_cut_connection_cannot_be_turned_around(site: Site, destination: str) 
         assert stays_silent(far)
 
 
-def test_a_connection_that_was_picked_up_cannot_be_opened(site: Site) -> None:
+def test_a_conntrack_entry_picked_up_midstream_cannot_open_a_new_connection(site: Site) -> None:
     """The phone may be reached at port 22, and poses as that server to reach a high port."""
     ends = (site.phone.addresses[0], 22), (site.host.addresses[0], 40000)
     site.allow(site.host, site.phone, "tcp/22")
@@ -514,14 +518,14 @@ def test_a_former_holder_accepts_sequence_numbers_that_it_has_not_seen(site: Sit
                 assert int.from_bytes(raw.recv(100)[24:28]) == sequence
 
 
-def test_known_pairs_outlast_the_agent_and_the_servers(site: Site) -> None:
+def test_grants_of_known_pairs_stay_in_force_without_the_agent_and_the_servers(site: Site) -> None:
     site.allow(site.tablet, site.host, "udp/80")
     site.allow(site.phone, site.host, "icmp tcp/22 udp/80")
     assert attempt(site.phone.name, site.host.name, "2001:db8::1", "tcp/443") is ARRIVED
     with (
         connection(site.phone, site.host, 22) as ends,
         listening(site.host.name, site.host.addresses[0], "udp/80") as server,
-        open_socket(site.tablet.name, site.host.addresses[0], "udp") as stranger,
+        open_socket(site.tablet.name, site.host.addresses[0], "udp") as unknown_sender,
     ):
         grants = site.grants()
         site.agent.stop()
@@ -532,14 +536,14 @@ def test_known_pairs_outlast_the_agent_and_the_servers(site: Site) -> None:
                 site.start()
                 assert site.grants() == grants
             assert_flows(*ends)
-            stranger.sendto(b"unknown", (site.host.addresses[0], 80))
+            unknown_sender.sendto(b"unknown", (site.host.addresses[0], 80))
             assert stays_silent(server)
     assert arrivals(site.phone, site.host, 81, 80) == [80]
     site.server.is_up = True
     assert outcome(site.tablet, site.host, "udp/80") is ARRIVED
 
 
-def test_a_flush_opens_nothing_and_is_repaired(site: Site) -> None:
+def test_an_nftables_flush_fails_closed_and_is_repaired(site: Site) -> None:
     site.allow(site.phone, site.host, "udp/80")
     assert arrivals(site.phone, site.host, 81, 80) == [80]
     site.nft("flush ruleset")
@@ -580,7 +584,7 @@ def test_without_a_policy_there_is_no_filter_and_no_lookup(site: Site) -> None:
     assert site.server.queries == []
 
 
-def test_unused_pairs_expire(site: Site) -> None:
+def test_grants_of_unused_address_pairs_expire(site: Site) -> None:
     site.allow(site.phone, site.host, "udp/80")
     site.allow(site.tablet, site.host, "udp/80")
     for client in (site.phone, site.tablet):

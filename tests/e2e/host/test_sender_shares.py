@@ -1,4 +1,4 @@
-"""The kernel gives each user and each container a share of the packets for the agent."""
+"""The kernel rate-limits the packets to the agent for each local user and each container."""
 
 import json
 import os
@@ -57,7 +57,7 @@ def count_passed(host: Namespace, sock: socket.socket, destinations: Iterable[IP
 @pytest.mark.parametrize("version", [4, 6])
 @pytest.mark.parametrize("senders", ["users", "containers"])
 @pytest.mark.parametrize("limit", ["DESTINATION", "PACKET"])
-def test_a_flood_uses_up_only_its_own_share(
+def test_a_flood_exhausts_only_its_own_senders_rate_limit(
     version: int, senders: str, limit: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(shares, f"{limit}S_PER_S", 1)
@@ -121,7 +121,7 @@ def test_a_flood_uses_up_only_its_own_share(
 
 
 @pytest.mark.parametrize("version", [4, 6])
-def test_a_peer_causes_only_its_share_of_the_kernels_answers(
+def test_the_kernels_replies_to_a_peer_are_rate_limited_per_peer(
     version: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     freeze_rates(monkeypatch, burst=5)
@@ -144,7 +144,7 @@ def test_a_peer_causes_only_its_share_of_the_kernels_answers(
 
 @pytest.mark.parametrize("version", [4, 6])
 @pytest.mark.parametrize(("kind", "size"), [(b"\1", 148), (b"\2", 92)])
-def test_others_leave_the_host_its_handshakes_at_a_busy_wireguard(
+def test_other_senders_cannot_exhaust_the_hosts_handshake_limit_at_a_wireguard_under_load(
     version: int, kind: bytes, size: int
 ) -> None:
     link = ip_network(NETWORKS[version][1])
@@ -194,7 +194,7 @@ def test_a_user_hides_no_handshakes_in_a_batch_of_datagrams(version: int) -> Non
     [("127.0.1.{}", 1), ("fd17:0:0:{}::1", 2), ("fd17:0:0:{}00::1", 4), ("fd17:0:{}::1", 9)],
     ids=["loopback", "a /56", "a /48", "other customers"],
 )
-def test_many_addresses_give_few_shares_of_the_data_port(
+def test_many_source_addresses_get_only_a_few_rate_limits_on_the_data_port(
     sources: str, expected: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(chains, "MESSAGE_BURST", 1)

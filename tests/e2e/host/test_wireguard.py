@@ -109,7 +109,7 @@ async def test_a_keepalive_starts_a_handshake_and_a_reset_the_next_one(
     assert await left.sees(right) is None
 
 
-async def test_the_endpoint_stays_the_devices_own(ends: tuple[End, End]) -> None:
+async def test_a_roamed_endpoint_is_not_overwritten_by_other_changes(ends: tuple[End, End]) -> None:
     """A roamed endpoint survives other changes, and waking a peer tells it our new address."""
     left, right = ends
     await right.set(left, None, left.peer())
@@ -147,7 +147,7 @@ async def test_a_port_that_another_program_has_is_refused_until_it_is_free(
     assert (await left.devices.interfaces[DATA].read()).listen_port == PORT + 1
 
 
-async def test_another_key_leaves_the_socket_open(ends: tuple[End, End]) -> None:
+async def test_changing_the_private_key_leaves_the_udp_socket_open(ends: tuple[End, End]) -> None:
     """Packets would be lost while a device reopened its socket."""
     left, _ = ends
     new = PrivateKey.generate()

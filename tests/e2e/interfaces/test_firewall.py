@@ -159,7 +159,7 @@ async def test_a_burst_of_answers_to_one_host_costs_another_no_packet(site: Site
     greedy = await site.agent("a", "192.0.2", 7)
     honest = await site.agent("b", "198.51.100")
     with udp(site.server, site.spec.address) as service, honest.udp(honest.control) as receiver:
-        with paused(pid):  # as if it waited for a processor
+        with paused(pid):  # as if it waited for a CPU
             for _ in range(20 * parts.MAX_PARTS):
                 service.sendto(bytes(parts.SMALL_PACKET_BYTES), (str(greedy.control), LISP_PORT))
             service.sendto(b"answer", receiver.getsockname())
@@ -197,11 +197,11 @@ async def test_the_relay_passes_data_tunnels_and_nothing_else(site: Site) -> Non
 async def test_the_relay_compares_every_byte_of_the_tenant(site: Site, tenant: int) -> None:
     """These agents accept any relay address, so only the server separates them."""
     firewall = await site.firewall()
-    stranger = await site.agent("a", "192.0.2")
+    outsider = await site.agent("a", "192.0.2")
     member = await site.agent("b", "198.51.100", tenant)
     target = await site.agent("d", "203.0.113", tenant)
     with target.udp(target.relay, DATA_PORT) as receiver:
-        with stranger.udp(stranger.relay, DATA_PORT) as sender:
+        with outsider.udp(outsider.relay, DATA_PORT) as sender:
             sender.sendto(b"stranger", receiver.getsockname())
         wait_until(lambda: site.counted("relay_dropped")[0] == 1, "the packet is dropped")
         with member.udp(member.relay, DATA_PORT) as sender:
@@ -228,7 +228,7 @@ async def test_agents_reach_the_map_service_and_no_other_port_of_the_server(site
 
 @pytest.mark.slow
 @pytest.mark.parametrize("limit", ["relay_rate", "relay_total"])
-async def test_one_sender_cannot_fill_the_relay(site: Site, limit: str) -> None:
+async def test_one_sender_cannot_exhaust_the_relays_capacity(site: Site, limit: str) -> None:
     firewall = await site.firewall(ControlSection.model_validate({limit: 1}))
     a = await site.agent("a", "192.0.2")
     b = await site.agent("b", "198.51.100")
@@ -327,7 +327,7 @@ async def test_the_hosts_of_a_throttled_tenant_share_one_rate(
     firewall.close()
 
 
-async def test_each_source_of_probes_and_searches_has_a_limit(
+async def test_nat_probes_and_server_searches_are_rate_limited_per_source(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     burst = 5
@@ -438,8 +438,10 @@ async def test_a_second_port_leads_to_the_control_interface(site: Site) -> None:
 
 
 @pytest.mark.parametrize("also_port", [None, 443])
-async def test_no_flow_of_a_host_counts_as_answered(site: Site, also_port: int | None) -> None:
-    """A full table of connections evicts only unanswered flows."""
+async def test_no_flow_of_a_host_is_marked_as_replied_in_conntrack(
+    site: Site, also_port: int | None
+) -> None:
+    """A full conntrack table evicts only unreplied flows."""
     firewall = await site.firewall(ControlSection(also_port=also_port))
     site.server.run(
         "nft",
@@ -515,7 +517,7 @@ async def test_a_tls_link_is_not_tracked_and_learns_its_mtu(
     firewall.close()
 
 
-async def test_answers_to_absent_neighbours_leave_room_for_others(site: Site) -> None:
+async def test_answers_to_absent_neighbours_do_not_block_answers_to_other_hosts(site: Site) -> None:
     host = site.bed.namespace("h")
     site.bed.veth(site.server, host, ["192.0.2.1/24"], ["192.0.2.2/24"], label="h")
     with ExitStack() as stack, site.server.entered():

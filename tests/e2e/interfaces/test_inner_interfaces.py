@@ -1,4 +1,4 @@
-"""Walks the tables "Control tunnel" and "Server" of docs/packet-filter.md, cell by cell.
+"""Walks the tables "Control tunnel" and "Server" of docs/internals/packet-filter.md, cell by cell.
 
 Every interface of the host is a TUN device. The kernel has dealt with a packet when the write
 returns, so nothing waits. The host forwards, and without rules every packet passes.
@@ -174,7 +174,7 @@ class Host:
         return False
 
     def arrivals(self, sources: Mapping[str, str]) -> Cells:
-        """Return the cells for these interfaces, each with its possible sources."""
+        """Return the documented table's cells for these interfaces and their possible sources."""
         destinations = " ".join(self._addresses)
         return cells(*((*way, destinations, ANY_ARRIVING) for way in sources.items()))
 
@@ -223,7 +223,9 @@ def agent_table(host: Host) -> Iterator[Table]:
 
 
 @pytest.mark.parametrize("ports", ["lisp", "lisp gateway"])
-def test_the_table_of_the_control_tunnel(host: Host, agent_table: Table, ports: str) -> None:
+def test_the_control_tunnels_rules_match_the_documented_table(
+    host: Host, agent_table: Table, ports: str
+) -> None:
     everybody = "agent server relay far_relay public neighbour"
     # WireGuard lets no other source out of a tunnel.
     tried = host.arrivals({"tunnel": "server far_relay", "uplink": everybody})
@@ -244,7 +246,9 @@ def test_the_table_of_the_control_tunnel(host: Host, agent_table: Table, ports: 
     assert "ct" not in host.namespace.run("nft", "list ruleset").split()
 
 
-def test_only_a_question_of_the_daemon_opens_its_port(host: Host, agent_table: Table) -> None:
+def test_only_an_outgoing_request_of_the_daemon_opens_its_port_for_replies(
+    host: Host, agent_table: Table
+) -> None:
     agent_table.write_rules(agent_rules())
     for user, is_open in (("user", False), ("daemon", True)):
         host.sends(user, "agent", "server", "query")
@@ -268,7 +272,9 @@ def test_no_message_follows_a_route_to_the_uplink(host: Host, agent_table: Table
         assert host.sends("daemon", "public", "server", "query") == passes
 
 
-def test_a_twin_guards_the_control_tunnel_after_a_flush(host: Host, agent_table: Table) -> None:
+def test_the_twin_table_guards_the_control_tunnel_after_an_nftables_flush(
+    host: Host, agent_table: Table
+) -> None:
     agent_table.write_rules(agent_rules() + twinned(*CONTROL_CHAINS))
     host.namespace.run("nft", "flush ruleset")
     assert host.admits("tunnel", "server", "agent", "lisp")
@@ -322,7 +328,7 @@ async def test_the_traffic_of_any_user_can_be_relayed(backend: Backend) -> None:
                 assert receiver.recv(64) == data
 
 
-async def test_the_table_of_a_server(host: Host) -> None:
+async def test_a_servers_rules_match_the_documented_table(host: Host) -> None:
     """``test_firewall`` has the row of the relay."""
     host.add_interface("tunnel", {"server": "agent"})
     host.add_interface("mesh", {"mesh": "far_mesh"})

@@ -172,7 +172,9 @@ async def mesh(tmp_path: Path, backend: Backend) -> AsyncIterator[Mesh]:
                 yield Mesh(low, high, relay)
 
 
-async def test_only_the_lower_key_initiates(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_only_the_server_with_the_lower_key_initiates_the_handshake(
+    mesh: Mesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Two initiations that cross destroy each other, which costs 5 s."""
     # The higher key would initiate after this timeout.
     monkeypatch.setattr(mesh_module, "HANDSHAKE_TIMEOUT_S", 3600.0)
@@ -245,7 +247,7 @@ async def test_a_server_whose_address_changes_keeps_sending(mesh: Mesh) -> None:
     assert mesh.low.initiations() == before, "the session continues"
 
 
-async def test_what_other_programs_take_away_is_there_again(mesh: Mesh) -> None:
+async def test_mesh_configuration_that_other_programs_remove_is_restored(mesh: Mesh) -> None:
     for node in (mesh.low, mesh.high):
         await node.start(*mesh.table)
     await eventually(mesh.is_established)
@@ -255,7 +257,7 @@ async def test_what_other_programs_take_away_is_there_again(mesh: Mesh) -> None:
         assert await mesh.low.answers(mesh.high), taken
 
 
-async def test_a_server_that_leaves_the_table_is_cut_off(mesh: Mesh) -> None:
+async def test_a_server_removed_from_the_server_table_loses_its_mesh_tunnel(mesh: Mesh) -> None:
     for node in (mesh.low, mesh.high):
         await node.start(*mesh.table)
     await eventually(mesh.is_established)

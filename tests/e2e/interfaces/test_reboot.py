@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from support.netns import Namespace, Netbed, netbed, room_for_devices
+from support.netns import Namespace, Netbed, netbed, raised_inotify_limit
 from support.signals import kill_remaining
 from support.waiting import eventually, wait_until
 from wgmap.addresses import Endpoint, control_address
@@ -136,7 +136,7 @@ async def test_a_rebooted_server_reaches_silent_agents_by_itself(
     monkeypatch.setattr(control, "FULL_SYNC_INTERVAL_S", 0.5)
     saved = tmp_path / "control-endpoints"
     async with contextlib.AsyncExitStack() as stack:
-        stack.enter_context(room_for_devices(AGENTS))
+        stack.enter_context(raised_inotify_limit(AGENTS))
         bed = stack.enter_context(netbed("rb"))
         machines = Machines(bed, backend)
         async with machines.running(saved) as peers:
@@ -150,10 +150,12 @@ async def test_a_rebooted_server_reaches_silent_agents_by_itself(
             await _all_reached(peers)
 
 
-async def test_without_its_endpoints_it_is_deaf_to_them(backend: Backend, tmp_path: Path) -> None:
+async def test_a_rebooted_server_without_saved_endpoints_cannot_reach_silent_agents(
+    backend: Backend, tmp_path: Path
+) -> None:
     """The control for the previous test: the agents start no handshake themselves."""
     async with contextlib.AsyncExitStack() as stack:
-        stack.enter_context(room_for_devices(AGENTS))
+        stack.enter_context(raised_inotify_limit(AGENTS))
         bed = stack.enter_context(netbed("rb"))
         machines = Machines(bed, backend)
         async with machines.running(tmp_path / "one") as peers:
@@ -172,7 +174,7 @@ async def test_a_server_that_moved_reaches_its_agents_by_itself(
     """They keep sending to its old address; no other server is there to announce the new one."""
     monkeypatch.setattr(control, "FULL_SYNC_INTERVAL_S", 0.5)
     async with contextlib.AsyncExitStack() as stack:
-        stack.enter_context(room_for_devices(AGENTS))
+        stack.enter_context(raised_inotify_limit(AGENTS))
         bed = stack.enter_context(netbed("rb"))
         machines = Machines(bed, backend)
         async with machines.running(tmp_path / "control-endpoints") as peers:

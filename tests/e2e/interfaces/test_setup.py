@@ -63,7 +63,7 @@ def make(server: Namespace, network: Network, backend: Backend) -> Make:
     return ensured
 
 
-async def test_a_control_interface_as_the_configuration_says(
+async def test_the_control_interface_is_created_as_configured(
     server: Namespace, make: Make, spec: TunnelSpec
 ) -> None:
     device = await make(spec)
@@ -78,7 +78,7 @@ async def test_a_control_interface_as_the_configuration_says(
     await device.close()
 
 
-async def test_what_is_correct_is_not_touched_and_what_differs_is_put_right(
+async def test_correct_interface_settings_are_untouched_and_wrong_settings_are_repaired(
     server: Namespace, make: Make, spec: TunnelSpec
 ) -> None:
     device = await make(spec)

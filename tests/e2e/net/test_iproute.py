@@ -71,9 +71,7 @@ async def test_an_alias_is_set_replaced_and_cleared(network: Network, port: str)
         assert await network.alias(port) == alias
 
 
-async def test_addresses_are_added_and_deleted_twice_without_harm(
-    network: Network, port: str
-) -> None:
+async def test_adding_and_deleting_addresses_is_idempotent(network: Network, port: str) -> None:
     for _ in range(2):
         await ready(network, port)
     states = {state.interface: state for state in await network.addresses()}
@@ -86,7 +84,9 @@ async def test_addresses_are_added_and_deleted_twice_without_harm(
     assert not {EID4, EID6} & {state.interface for state in await network.addresses()}
 
 
-async def test_the_second_address_outlives_the_first(network: Network, port: str) -> None:
+async def test_a_secondary_address_survives_the_deletion_of_the_primary(
+    network: Network, port: str
+) -> None:
     """promote_secondaries is set in every namespace; without it both would go."""
     first, second = (ipaddress.ip_interface(f"10.1.1.{n}/24") for n in (1, 2))
     await network.up(port)
@@ -111,7 +111,7 @@ async def test_routes_carry_the_preferred_source(
         assert f"src {eid.ip}" in text
 
 
-async def test_only_the_difference_is_applied(
+async def test_only_routes_that_differ_are_changed(
     network: Network, namespace: Namespace, port: str
 ) -> None:
     await ready(network, port)
@@ -202,7 +202,9 @@ async def is_woken(listener: ChangeListener) -> bool:
     return wakeups > 0
 
 
-async def test_changes_are_reported(network: Network, namespace: Namespace, port: str) -> None:
+async def test_network_changes_wake_the_netlink_monitor(
+    network: Network, namespace: Namespace, port: str
+) -> None:
     namespace.run("sysctl", "-qw", "net.ipv6.conf.all.disable_ipv6=1")  # It adds routes later.
     with namespace.entered():
         listener = network.changes()
@@ -224,7 +226,7 @@ async def test_changes_are_reported(network: Network, namespace: Namespace, port
                     break
 
 
-async def test_lost_changes_are_reported(
+async def test_a_netlink_socket_overflow_is_reported_as_a_change(
     network: Network, namespace: Namespace, port: str, tmp_path: Path
 ) -> None:
     """Our own routes wake nobody, but when they overflow the socket other events may be lost."""
@@ -253,7 +255,7 @@ def test_sysctls_are_those_of_the_namespace(namespace: Namespace, port: str) -> 
 
 
 @pytest.mark.slow
-async def test_listings_at_one_time_and_one_that_was_cancelled_are_whole(
+async def test_netlink_dumps_are_complete_when_concurrent_or_after_a_cancelled_dump(
     network: Network, port: str
 ) -> None:
     """A netlink socket runs one dump at a time, and refuses another with EBUSY."""

@@ -1,4 +1,4 @@
-"""The keeper of nftables tables, with a real kernel's events."""
+"""``Keeper``, which repairs nftables tables, with a real kernel's change events."""
 
 from contextlib import closing
 

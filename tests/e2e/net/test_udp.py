@@ -33,13 +33,15 @@ with socket.socket(family, socket.SOCK_DGRAM) as sender:
         ("fd55::1/64", "2001:db8:6::1/64", "2001:db8:6::2/64"),
     ],
 )
-async def test_a_neighbour_cannot_reach_it(inner: str, underlay: str, neighbour: str) -> None:
+async def test_a_neighbour_cannot_reach_a_socket_bound_to_another_interface(
+    inner: str, underlay: str, neighbour: str
+) -> None:
     address = ipaddress.ip_interface(inner).ip
-    heard: list[bytes] = []
+    received: list[bytes] = []
     came = asyncio.Event()
 
     def take(data: bytes, source: SocketAddress) -> None:
-        heard.append(data)
+        received.append(data)
         came.set()
 
     with netbed("wg") as bed:
@@ -61,10 +63,10 @@ async def test_a_neighbour_cannot_reach_it(inner: str, underlay: str, neighbour:
         for udp_port, text in ((4342, "forged"), (4344, "open"), (4345, "outer")):
             other.run("python3", "-c", SEND, str(address), str(udp_port), text)
         async with asyncio.timeout(TIMEOUT_S):
-            while len(heard) < 2:
+            while len(received) < 2:
                 came.clear()
                 await came.wait()
-        assert heard == [b"open", b"outer"]
+        assert received == [b"open", b"outer"]
         assert bound.counters.received == 0
         for endpoint in (bound, open_one, outer):
             endpoint.close()
@@ -76,7 +78,7 @@ async def test_a_neighbour_cannot_reach_it(inner: str, underlay: str, neighbour:
     ids=["server", "agent", "link-local", "multicast"],
 )
 @pytest.mark.parametrize("is_raw", [False, True])
-def test_a_local_user_cannot_pose_as_a_neighbour(
+def test_a_local_user_cannot_spoof_a_neighbours_address(
     listen: str, destination: str, is_raw: bool
 ) -> None:
     with netbed("wg") as bed:

@@ -98,7 +98,7 @@ async def test_a_new_device_is_empty(pair: Pair) -> None:
     assert (state.name, state.public_key, state.peers) == (pair.left.device.name, None, {})
 
 
-async def test_a_tunnel_is_up(pair: Pair) -> None:
+async def test_a_tunnel_between_two_configured_devices_comes_up(pair: Pair) -> None:
     await pair.tunnel()
     assert pair.left.reaches("10.5.0.2")
     state = await pair.left.device.read()
@@ -112,7 +112,7 @@ async def test_a_tunnel_is_up(pair: Pair) -> None:
     assert min(peer.rx_bytes, peer.tx_bytes) > 0
 
 
-async def test_a_look_says_of_each_peer_what_a_reading_says(pair: Pair) -> None:
+async def test_a_dump_reports_the_same_state_for_each_peer_as_a_full_read(pair: Pair) -> None:
     await pair.tunnel()
     assert pair.left.reaches("10.5.0.2")
     await pair.left.device.configure(InterfaceConfig(peers=(PeerConfig(key := unknown_key()),)))
@@ -127,7 +127,7 @@ async def test_a_look_says_of_each_peer_what_a_reading_says(pair: Pair) -> None:
     assert dump.handshake_s(unknown_key()) == 0
 
 
-async def test_a_difference_leaves_the_rest_alone(pair: Pair) -> None:
+async def test_an_incremental_change_leaves_other_settings_unchanged(pair: Pair) -> None:
     await pair.tunnel()
     assert pair.left.reaches("10.5.0.2")
     before = await pair.left.device.read()
@@ -151,7 +151,7 @@ async def _apply(device: WireGuardInterface, config: InterfaceConfig) -> None:
         await rest
 
 
-async def test_a_change_begun_is_a_change_applied(pair: Pair) -> None:
+async def test_a_change_started_with_begin_is_applied(pair: Pair) -> None:
     device = pair.left.device
     for keepalive_s in (5, 6):
         await _apply(device, InterfaceConfig(peers=(pair.right_peer(keepalive_s),)))
@@ -159,7 +159,7 @@ async def test_a_change_begun_is_a_change_applied(pair: Pair) -> None:
         assert peer.keepalive_s == keepalive_s
 
 
-async def test_a_change_begun_is_refused_with_its_errno(pair: Pair) -> None:
+async def test_an_invalid_change_started_with_begin_is_refused_with_its_errno(pair: Pair) -> None:
     with pair.left.namespace.entered():
         await pair.backend.remove(pair.left.device.name)
     with pytest.raises(WireGuardError) as caught:
@@ -193,7 +193,7 @@ async def test_update_only_makes_no_peer(pair: Pair) -> None:
     assert (await pair.left.device.read()).peers[key].keepalive_s == 9
 
 
-async def test_removing_what_is_not_there_is_no_error(pair: Pair) -> None:
+async def test_removing_an_absent_peer_is_no_error(pair: Pair) -> None:
     await pair.left.device.configure(
         InterfaceConfig(peers=(PeerConfig(unknown_key(), remove=True),))
     )
@@ -214,7 +214,7 @@ async def test_the_handshake_reset_drops_the_handshake_in_one_request(pair: Pair
     assert pair.left.reaches("10.5.0.2")
 
 
-async def test_many_peers_in_one_configuration(pair: Pair) -> None:
+async def test_one_configuration_can_add_many_peers(pair: Pair) -> None:
     wanted = {
         PublicKey(number.to_bytes(32, "big")): (ipaddress.ip_network((0x0A640000 + number, 32)),)
         for number in range(1, 1201)
@@ -243,7 +243,7 @@ async def test_opening_again_adopts_the_interface_as_it_is(pair: Pair) -> None:
     assert pair.left.reaches("10.5.0.2")
 
 
-async def test_remove_leaves_nothing(pair: Pair) -> None:
+async def test_removing_an_interface_leaves_nothing_behind(pair: Pair) -> None:
     name = pair.left.device.name
     await pair.tunnel()
     with pair.left.namespace.entered():

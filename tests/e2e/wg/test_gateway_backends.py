@@ -64,11 +64,11 @@ class Site(NamedTuple):
     file: Path  # for wg-quick
 
 
-async def enrol(folder: Path) -> tuple[State, str]:
+async def enrol(directory: Path) -> tuple[State, str]:
     """Return a state in which gw1 holds a group, and the file that a phone has scanned."""
-    image = folder / "phone.png"
+    image = directory / "phone.png"
     pools = " ".join(f"--prefix {pool}" for pool in POOLS)
-    async with serving(folder / "admin.sock", servers=1) as cluster:
+    async with serving(directory / "admin.sock", servers=1) as cluster:
         for number in (1, 2):
             prefix = f"10.66.1.{number}/32"
             await cluster.apply(state_machine.enrol(f"gw{number}", number, prefix))

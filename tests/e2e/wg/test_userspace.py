@@ -80,7 +80,9 @@ async def test_tunnels_outlive_a_killed_owner(bed: Netbed, namespace: Namespace)
     await device.close()
 
 
-async def test_the_carrier_shares_nothing_with_us(bed: Netbed, namespace: Namespace) -> None:
+async def test_wireguard_go_shares_no_session_or_file_descriptor_with_its_parent(
+    bed: Netbed, namespace: Namespace
+) -> None:
     leak = os.open("/etc/hostname", os.O_RDONLY)
     os.set_inheritable(leak, True)
     try:
@@ -96,7 +98,7 @@ async def test_the_carrier_shares_nothing_with_us(bed: Netbed, namespace: Namesp
         os.close(leak)
 
 
-async def test_a_socket_file_is_no_sign_of_life(
+async def test_a_stale_socket_file_is_not_taken_for_a_running_wireguard_go(
     bed: Netbed, namespace: Namespace, device: UserspaceInterface
 ) -> None:
     kill(device.carrier_pid)
@@ -111,7 +113,7 @@ async def test_a_socket_file_is_no_sign_of_life(
     await again.close()
 
 
-async def test_removing_takes_process_and_stale_socket(
+async def test_removing_an_interface_removes_its_process_and_stale_socket(
     namespace: Namespace, device: UserspaceInterface
 ) -> None:
     with namespace.entered():
@@ -126,7 +128,7 @@ async def test_removing_takes_process_and_stale_socket(
         await again.close()
 
 
-async def test_a_carrier_that_ignores_sigterm_is_killed(
+async def test_a_wireguard_go_that_ignores_sigterm_is_killed(
     namespace: Namespace, device: UserspaceInterface
 ) -> None:
     with namespace.entered(), paused(device.carrier_pid):  # A stopped process ignores SIGTERM.
@@ -186,7 +188,7 @@ async def test_a_connection_that_broke_is_recreated_for_a_change_at_once(
     assert set((await device.read()).peers) == {key}
 
 
-async def test_requests_at_the_same_time_are_answered_each(device: UserspaceInterface) -> None:
+async def test_concurrent_requests_each_get_their_own_answer(device: UserspaceInterface) -> None:
     keys = [PrivateKey.generate().public for _ in range(20)]
     await asyncio.gather(
         *(device.configure(InterfaceConfig(peers=(PeerConfig(key),))) for key in keys),
@@ -195,7 +197,7 @@ async def test_requests_at_the_same_time_are_answered_each(device: UserspaceInte
     assert set((await device.read()).peers) == set(keys)
 
 
-async def test_a_carrier_in_another_namespace_is_left_alone(
+async def test_a_wireguard_go_in_another_namespace_is_left_alone(
     bed: Netbed, device: UserspaceInterface
 ) -> None:
     elsewhere = bed.namespace("o")
@@ -220,7 +222,7 @@ async def test_an_interface_of_another_kind_is_left_alone(
         assert exists(name)
 
 
-async def test_a_program_that_does_not_start_is_reported_with_its_words(
+async def test_a_wireguard_go_that_does_not_start_is_reported_with_its_output(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, bed: Netbed
 ) -> None:
     program = tmp_path / "broken-wireguard"
@@ -241,7 +243,9 @@ async def test_a_program_that_does_not_start_is_reported_with_its_words(
         await UserspaceBackend(program="nowhere-to-be-found").open(bed.name("w"))
 
 
-def test_the_output_of_a_process_cannot_grow(device: UserspaceInterface) -> None:
+def test_the_log_output_of_wireguard_go_cannot_grow_without_bound(
+    device: UserspaceInterface,
+) -> None:
     """On a host without a route, wireguard-go logs an error for every packet."""
     with Path(f"/proc/{device.carrier_pid}/fd/2").open("ab", buffering=0) as output:
         with pytest.raises(PermissionError):
@@ -250,6 +254,6 @@ def test_the_output_of_a_process_cannot_grow(device: UserspaceInterface) -> None
 
 
 @pytest.mark.parametrize("name", ["", "..", "a/b", "sixteen-letters-"])
-async def test_a_bad_name_is_refused(name: str) -> None:
+async def test_an_invalid_interface_name_is_refused(name: str) -> None:
     with pytest.raises(WireGuardError, match="not a name"):
         await UserspaceBackend().open(name)

@@ -36,7 +36,9 @@ def describe(value: object) -> str | None:
     [*QUICK, *slow(*[(faults,) for faults in SLOW]), *(LONG if "WGMAP_LONG" in os.environ else [])],
     ids=describe,
 )
-def test_the_agreement_is_safe_and_makes_progress(faults: Faults) -> None:
+def test_the_tunnel_reset_protocol_is_safe_and_makes_progress_in_every_interleaving(
+    faults: Faults,
+) -> None:
     result = Checker(faults).run()
     assert result.violation is None, result.trace
     assert result.deadlines <= MAX_DEADLINES
@@ -53,10 +55,14 @@ def test_the_agreement_is_safe_and_makes_progress(faults: Faults) -> None:
     ],
     ids=describe,
 )
-def test_without_one_of_these_rules_a_session_is_destroyed(omitted: Rule, faults: Faults) -> None:
+def test_omitting_a_safety_rule_of_the_reset_protocol_destroys_a_session(
+    omitted: Rule, faults: Faults
+) -> None:
     assert Checker(faults, omitted).run(checks_progress=False).violation == UNSAFE
 
 
 @pytest.mark.parametrize("omitted", [Rule.OVERTAKE_ECHO, *slow(Rule.ANSWER_STALE)], ids=describe)
-def test_without_one_of_these_rules_a_clock_that_was_set_back_blocks_resets(omitted: Rule) -> None:
+def test_omitting_a_progress_rule_lets_a_clock_that_was_set_back_block_resets(
+    omitted: Rule,
+) -> None:
     assert Checker(Faults(doubts=1, clock_steps=1), omitted).run().violation == STUCK

@@ -34,7 +34,9 @@ def unconfirmed_peers(host: Host) -> int:
 
 @pytest.mark.parametrize("delay", DELAYS)
 @pytest.mark.parametrize("rebooted", [1, 2], ids=["one rebooted", "both rebooted"])
-def test_a_rebooted_agent_reaches_its_recent_peers(delay: float, rebooted: int) -> None:
+def test_a_rebooted_agent_reaches_its_cached_peers_without_map_servers(
+    delay: float, rebooted: int
+) -> None:
     lab = start_with_saved_tunnel(delay)
     alice, bob = lab.hosts
     reboot_without_servers(lab, *lab.hosts[:rebooted])
@@ -43,7 +45,7 @@ def test_a_rebooted_agent_reaches_its_recent_peers(delay: float, rebooted: int) 
     lab.assert_quiet()
 
 
-def test_two_rebooted_agents_send_to_each_other_at_once() -> None:
+def test_two_rebooted_agents_that_send_simultaneously_connect_from_their_caches() -> None:
     lab = start_with_saved_tunnel(0.02)
     alice, bob = lab.hosts
     reboot_without_servers(lab, alice, bob)
@@ -64,7 +66,7 @@ def test_an_idle_peer_stays_while_the_servers_are_dead() -> None:
     assert lab.time_outage(alice, bob) < 2, lab.trace()
 
 
-def test_without_a_cache_the_packets_are_refused() -> None:
+def test_without_a_cache_and_servers_packets_get_icmp_errors() -> None:
     lab = start_with_saved_tunnel(0.02, Settings(max_known_peers=0))
     alice, bob = lab.hosts
     reboot_without_servers(lab, alice)
@@ -74,7 +76,7 @@ def test_without_a_cache_the_packets_are_refused() -> None:
     assert alice.app.errors >= 1
 
 
-def test_a_server_that_answers_wins_over_the_cache() -> None:
+def test_a_servers_answer_takes_precedence_over_the_peer_cache() -> None:
     """A cached peer is confirmed as soon as possible, and then no packet waits for the cache."""
     lab = start_with_saved_tunnel(0.02)
     alice, bob = lab.hosts
@@ -91,7 +93,7 @@ def test_a_server_that_answers_wins_over_the_cache() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("revoke", [True, False], ids=["revoked", "withdrawn"])
-def test_a_peer_that_was_removed_meanwhile_goes_when_a_server_is_back(revoke: bool) -> None:
+def test_a_peer_deleted_during_an_outage_is_dropped_when_a_server_returns(revoke: bool) -> None:
     lab = start_with_saved_tunnel(0.02)
     alice, bob = lab.hosts
     reboot_without_servers(lab, alice)

@@ -26,7 +26,7 @@ def reports_clone(host: Host) -> bool:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("early", [True, False])
-def test_both_hosts_report_it_until_one_is_gone(early: bool) -> None:
+def test_original_and_clone_both_report_the_clone_until_one_of_them_is_gone(early: bool) -> None:
     """A probe reveals the clone at once. Without early packets, the next registration does."""
     lab = start_lab(0.02, agents=1, settings=Settings(early_packets=early))
     [original] = lab.hosts

@@ -1,12 +1,14 @@
-"""A NAT keeps entries with its former address while packets use them; the agent gives those up."""
+"""After a redial, packets keep a NAT's stale entries alive; the agent abandons those flows."""
 
 from ipaddress import ip_address
+from typing import Any
 
 import pytest
 
-from support.sim.agents.host import CONTROL_PORT, Host
+from support.sim.agents.host import CONTROL_PORT, DATA_PORT, Host
 from support.sim.agents.lab import Lab
-from support.sim.agents.network import ALWAYS, Fault
+from support.sim.agents.network import ALWAYS, Datagram, Fault
+from wgmap.protocol import nat_probe
 from wgmap_agent.core.control.dead_flows import GRACE_S, SILENCE_S
 from wgmap_agent.core.control.discovery import IDLE_INTERVAL_S
 from wgmap_agent.core.control.servers import SELDOM_S
@@ -43,7 +45,7 @@ def path(host: Host, other: Host) -> str | None:
     return peer.path if peer else None
 
 
-def test_after_a_redial_a_host_is_back_in_a_minute() -> None:
+def test_a_host_recovers_within_a_minute_from_stale_nat_entries_after_a_redial() -> None:
     lab, home, peer = start()
     redial(home)
     lab.run(SILENCE_S)
@@ -114,7 +116,7 @@ def test_no_port_changes_while_all_servers_are_down_or_when_they_return(outage_s
 
 
 @pytest.mark.slow
-def test_a_host_that_no_server_lets_in_changes_its_port_with_backoff() -> None:
+def test_a_host_that_all_servers_reject_changes_its_port_with_backoff() -> None:
     lab, home, _ = start()
     lab.network.faults.append(Fault("ctl", source=home.name, count=ALWAYS))
     home.app.ping(ip_address("10.66.99.1"))
@@ -126,7 +128,7 @@ def test_a_host_that_no_server_lets_in_changes_its_port_with_backoff() -> None:
 
 
 @pytest.mark.slow
-def test_a_forged_answer_changes_no_port() -> None:
+def test_a_replayed_probe_answer_does_not_change_the_control_port() -> None:
     lab, home, _ = start()
     lab.network.faults.append(Fault("", destination=home.name, count=ALWAYS))
     sent = lab.network.capture()
@@ -136,6 +138,33 @@ def test_a_forged_answer_changes_no_port() -> None:
     home.call(home.agent.dead_flows.on_answer, earlier_answer)
     lab.run(GRACE_S + 1)
     assert home.control.port == CONTROL_PORT
+
+
+@pytest.mark.slow
+def test_a_host_returns_to_its_port_after_a_forged_answer_has_moved_it_to_a_blocked_one(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    lab, home, _ = start()
+    send = lab.network.send
+    trials: list[bytes] = []
+
+    def firewall(sender: Any, datagram: Datagram) -> None:
+        if sender is home and datagram.kind == "probe.trial":
+            trials.append(datagram.content)
+        if sender is not home or datagram.source.port in {CONTROL_PORT, DATA_PORT}:
+            send(sender, datagram)
+
+    monkeypatch.setattr(lab.network, "send", firewall)
+    lab.network.faults.append(Fault("", destination=home.name, count=ALWAYS))
+    lab.wait_until(lambda: trials, BACK_S)
+    forged = bytes((nat_probe.ANSWER, 0, 0, 0)) + nat_probe.nonce_of(trials[0]) + bytes(32)
+    home.call(home.agent.dead_flows.on_answer, forged)
+    lab.wait_until(lambda: home.control.port != CONTROL_PORT, GRACE_S + 1)
+    lab.network.faults.clear()
+    lab.wait_until(lambda: home.control.port == CONTROL_PORT, 2 * BACK_S)
+    lab.run(GRACE_S)
+    heard_at = max(server.heard_at or 0.0 for server in home.agent.ordered_servers(lab.now))
+    assert heard_at > lab.now - GRACE_S
 
 
 @pytest.mark.slow

@@ -27,7 +27,9 @@ def start_with_tunnel(delay: float = 0.02, servers: int = 3) -> Lab:
 
 
 @each_delay
-def test_the_sender_moves(delay: float) -> None:
+def test_traffic_resumes_within_a_round_trip_after_the_sender_changes_its_address(
+    delay: float,
+) -> None:
     lab = start_with_tunnel(delay)
     alice, bob = lab.hosts
     alice.move("192.0.2.91")
@@ -37,7 +39,9 @@ def test_the_sender_moves(delay: float) -> None:
 
 
 @each_delay
-def test_the_receiver_moves(delay: float) -> None:
+def test_traffic_resumes_within_two_round_trips_after_the_receiver_changes_its_address(
+    delay: float,
+) -> None:
     lab = start_with_tunnel(delay)
     alice, bob = lab.hosts
     bob.move("192.0.2.92")
@@ -46,7 +50,9 @@ def test_the_receiver_moves(delay: float) -> None:
 
 @each_delay
 @pytest.mark.parametrize("lost_notifications", [0, 3])
-def test_both_move_at_once(delay: float, lost_notifications: int) -> None:
+def test_traffic_resumes_after_both_ends_change_their_addresses_simultaneously(
+    delay: float, lost_notifications: int
+) -> None:
     lab = start_with_tunnel(delay)
     alice, bob = lab.hosts
     lab.network.faults.append(Fault("ctl.data.push", count=lost_notifications))
@@ -80,7 +86,7 @@ def test_a_flapping_interface_is_followed_at_a_limited_rate() -> None:
 
 @each_delay
 def test_a_rebooted_peer_is_found_again(delay: float) -> None:
-    """WireGuard alone would try a handshake after 15 s, with a device that has lost our key."""
+    """WireGuard alone would try a handshake after 15 s, with a peer that has lost our key."""
     lab = start_with_tunnel(delay)
     alice, bob = lab.hosts
     lab.run(3)  # No lookup of the first contact may notify Bob after his reboot.
@@ -260,7 +266,7 @@ def test_an_unchanged_registration_is_renewed_with_the_same_nonce() -> None:
     assert host.counter("registration_sent") >= sent + 2
 
 
-def test_all_servers_are_replaced_one_after_another() -> None:
+def test_agents_stay_registered_while_all_servers_are_replaced_one_after_another() -> None:
     """The agents are configured with three servers, and end up with three others."""
     lab = start_lab(0.02)
     for leaving in range(3):
@@ -283,7 +289,7 @@ def test_all_servers_are_replaced_one_after_another() -> None:
     assert lab.is_registered()
 
 
-def test_only_servers_can_notify() -> None:
+def test_a_notification_from_a_source_other_than_a_map_server_is_dropped() -> None:
     lab = start_with_tunnel()
     alice, bob = lab.hosts
     before = alice.status()

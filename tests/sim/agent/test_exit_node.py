@@ -8,7 +8,7 @@ from support.sim.agents.application import PING, ip_packet
 from support.sim.agents.host import OVERLAY, Host
 from support.sim.agents.lab import DELAYS, Lab, start_lab
 from wgmap.addresses import IPAddress, host_prefix
-from wgmap.protocol import following
+from wgmap.protocol import assignments
 from wgmap_agent.core.data.exit_node import CHECK_S, MAX_RETRY_S
 from wgmap_agent.core.types import ExitChoice, ExitState
 
@@ -62,7 +62,7 @@ def test_only_the_exit_sends_early_packets_from_the_internet(*, is_exit: bool) -
     assert bool(client.app.received) == is_exit
 
 
-def test_status_follows_an_exit_that_is_none_becomes_one_and_dies() -> None:
+def test_status_tracks_an_exit_node_that_is_unauthorised_then_authorised_then_dead() -> None:
     lab = start_lab(delay=0.02)
     client, exit_node = lab.hosts
     use_exit(client, exit_node.eid)
@@ -79,7 +79,7 @@ def test_status_follows_an_exit_that_is_none_becomes_one_and_dies() -> None:
 
 
 def start_with_impostor(delay: float) -> tuple[Lab, Host, Host]:
-    """Return a client, and an exit that goes on as one whatever the servers tell it."""
+    """Return a client, and an exit node that keeps forwarding after its role is withdrawn."""
     lab = start_lab(delay=delay)
     client, impostor = lab.hosts
     lab.make_exit(impostor)
@@ -87,7 +87,7 @@ def start_with_impostor(delay: float) -> tuple[Lab, Host, Host]:
     deliver = impostor.agent.on_server_message
 
     def ignore_assignments(now: float, source: IPv6Address, data: bytes) -> None:
-        if not data.startswith(following.MESSAGE):
+        if not data.startswith(assignments.MESSAGE):
             deliver(now, source, data)
 
     impostor.agent.on_server_message = ignore_assignments  # type: ignore[method-assign]
@@ -124,7 +124,7 @@ def test_a_peer_that_only_claims_to_be_an_exit_sends_nothing_from_the_internet()
 
 @pytest.mark.slow
 @pytest.mark.parametrize("delay", [0.0, 0.02])
-def test_an_exit_loses_its_clients_without_its_consent(delay: float) -> None:
+def test_clients_stop_using_a_deauthorised_exit_node_without_its_cooperation(delay: float) -> None:
     lab, client, impostor = start_with_impostor(delay)
     use_exit(client, impostor.eid)
     assert is_answered(lab, client, WEB)
@@ -136,7 +136,7 @@ def test_an_exit_loses_its_clients_without_its_consent(delay: float) -> None:
     assert_has_no_internet(lab, client, impostor)
 
 
-def test_a_server_that_is_cut_off_makes_nobody_an_exit_again() -> None:
+def test_a_partitioned_server_cannot_restore_a_withdrawn_exit_role() -> None:
     lab, client, impostor = start_with_impostor(0.02)
     use_exit(client, impostor.eid)
     assert is_answered(lab, client, WEB)
@@ -151,7 +151,7 @@ def test_a_server_that_is_cut_off_makes_nobody_an_exit_again() -> None:
     assert_has_no_internet(lab, client, impostor)
 
 
-def test_a_name_without_an_address_has_no_internet() -> None:
+def test_an_unresolved_exit_node_name_gives_icmp_errors_and_no_internet() -> None:
     lab = start_lab(delay=0.02)
     client, _ = lab.hosts
     use_exit(client, None)

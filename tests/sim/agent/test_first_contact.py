@@ -56,7 +56,9 @@ def limit_s(delay: float) -> float:
 @pytest.mark.slow
 @each_delay
 @pytest.mark.parametrize("fault", FAULTS)
-def test_one_host_starts_the_contact(delay: float, fault: str) -> None:
+def test_the_first_ping_is_answered_in_time_under_any_single_fault(
+    delay: float, fault: str
+) -> None:
     for seed in range(3):
         lab = start_lab(delay, *FAULTS[fault], seed=seed)
         alice, bob = lab.hosts
@@ -71,7 +73,7 @@ def test_one_host_starts_the_contact(delay: float, fault: str) -> None:
 
 @each_delay
 @each_order
-def test_without_faults_it_takes_two_round_trips(delay: float, reverse: bool) -> None:
+def test_without_faults_the_first_ping_takes_two_round_trips(delay: float, reverse: bool) -> None:
     lab = start_lab(delay)
     alice, bob = reversed(lab.hosts) if reverse else lab.hosts
     assert lab.time_ping(alice, bob) == pytest.approx(4 * delay, abs=ROUNDING_S), lab.trace()
@@ -94,7 +96,9 @@ def test_a_packet_that_overtakes_the_notification_waits_only_for_it(
 
 
 @pytest.mark.parametrize("distance_s", DELAYS)
-def test_the_servers_are_near_the_initiator(distance_s: float) -> None:
+def test_the_first_ping_is_answered_in_time_when_the_servers_are_near_the_initiator(
+    distance_s: float,
+) -> None:
     """Notification and initiation travel the same distance, so a small delay reorders them."""
     lab = start_lab(0.0, late_notifications(0.004))
     alice, bob = lab.hosts
@@ -109,7 +113,9 @@ def test_the_servers_are_near_the_initiator(distance_s: float) -> None:
 @each_delay
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("apart_s", [0.0, 0.01, 0.05, 0.15])
-def test_both_hosts_start_the_contact(delay: float, fault: str, apart_s: float) -> None:
+def test_first_pings_are_answered_in_time_when_both_hosts_start_the_contact(
+    delay: float, fault: str, apart_s: float
+) -> None:
     lab = start_lab(delay, *FAULTS[fault], seed=1)
     alice, bob = lab.hosts
     first = alice.app.ping(bob.eid)
@@ -123,7 +129,9 @@ def test_both_hosts_start_the_contact(delay: float, fault: str, apart_s: float) 
 @pytest.mark.slow
 @each_costly_delay
 @pytest.mark.parametrize("both", [True, False])
-def test_jitter_reorders_datagrams(delay: float, both: bool) -> None:
+def test_the_first_ping_is_answered_in_time_when_jitter_reorders_datagrams(
+    delay: float, both: bool
+) -> None:
     """Servers see lookups in different orders, and notifications race replies and initiations."""
     for seed in range(10):
         lab = start_lab(delay, seed=seed)
@@ -148,7 +156,7 @@ def test_the_first_hundred_packets_arrive_in_order(delay: float) -> None:
 
 
 @pytest.mark.parametrize("delay", DELAYS[1:])
-def test_packets_left_in_the_tun_displace_no_others(delay: float) -> None:
+def test_packets_left_in_the_tun_do_not_displace_wireguards_staged_packets(delay: float) -> None:
     """WireGuard drops its oldest staged packets, which are the first packets of the contact."""
     lab = start_lab(delay)
     alice, bob = lab.hosts
@@ -177,7 +185,9 @@ def test_queued_packets_survive_a_handshake_reset(delay: float) -> None:
 @each_costly_delay
 @pytest.mark.parametrize("both", [False, True])
 @pytest.mark.parametrize("fault", [*FAULTS, "push 400 ms late"])
-def test_a_steady_flow_loses_nothing(delay: float, fault: str, both: bool) -> None:
+def test_a_steady_flow_loses_no_packet_during_tunnel_setup(
+    delay: float, fault: str, both: bool
+) -> None:
     """Packets that are sent during the contact arrive too, even if the handshake is reset."""
     lab = start_lab(delay, *FAULTS.get(fault, [late_notifications(0.4)]))
     alice, bob = lab.hosts
@@ -193,7 +203,9 @@ def test_a_steady_flow_loses_nothing(delay: float, fault: str, both: bool) -> No
 @each_costly_delay
 @each_order
 @pytest.mark.parametrize("late", [0.1, 0.3, 0.6, 1.0, 1.5])
-def test_a_late_map_reply_loses_nothing(delay: float, late: float, reverse: bool) -> None:
+def test_a_late_map_reply_delays_the_first_packet_but_does_not_lose_it(
+    delay: float, late: float, reverse: bool
+) -> None:
     """The destination was notified in time, and has started a handshake by itself."""
     lab = start_lab(delay, late_replies(late))
     alice, bob = reversed(lab.hosts) if reverse else lab.hosts
@@ -258,13 +270,16 @@ def test_a_burst_does_not_overflow_the_receiver(delay: float) -> None:
     alice.app.ping_every(0.005, bob.eid, 40)
     lab.run(2)
     assert [number for number in alice.app.answered if number in burst] == burst
-    assert len(alice.app.unanswered) <= 2  # Packets right behind the burst may find no room.
+    # Packets right behind the burst may find the buffer full.
+    assert len(alice.app.unanswered) <= 2
 
 
 @pytest.mark.slow
 @each_costly_delay
 @pytest.mark.parametrize("is_reset", [False, True])
-def test_fifty_destinations_behind_one_peer(delay: float, is_reset: bool) -> None:
+def test_first_packets_to_fifty_destinations_behind_one_peer_are_all_answered(
+    delay: float, is_reset: bool
+) -> None:
     """WireGuard stages 128 packets for a peer, whatever their destinations are."""
     lab = Lab(delay=delay, agents=1)
     [alice] = lab.hosts
@@ -282,7 +297,7 @@ def test_fifty_destinations_behind_one_peer(delay: float, is_reset: bool) -> Non
 
 @pytest.mark.slow
 @each_costly_delay
-def test_fifty_peers_at_once(delay: float) -> None:
+def test_simultaneous_first_packets_to_fifty_peers_are_all_answered(delay: float) -> None:
     lab = start_lab(delay, agents=51)
     alice, *peers = lab.hosts
     for peer in peers:
@@ -295,7 +310,9 @@ def test_fifty_peers_at_once(delay: float) -> None:
 
 @each_delay
 @pytest.mark.parametrize("uptime_s", [0.0, 0.05, 0.2, 0.5, 1.0])
-def test_the_destination_has_just_rebooted(delay: float, uptime_s: float) -> None:
+def test_the_first_ping_reaches_a_destination_that_has_just_rebooted(
+    delay: float, uptime_s: float
+) -> None:
     """The destination needs a new control tunnel before it can be notified."""
     lab = start_lab(delay)
     alice, bob = lab.hosts
@@ -305,7 +322,7 @@ def test_the_destination_has_just_rebooted(delay: float, uptime_s: float) -> Non
 
 
 @each_delay
-def test_the_destination_has_rebooted_with_a_new_key(delay: float) -> None:
+def test_the_first_pings_reach_a_destination_that_has_rebooted_with_a_new_key(delay: float) -> None:
     lab = start_lab(delay)
     alice, bob = lab.hosts
     lab.time_ping(alice, bob)
@@ -352,7 +369,7 @@ def test_a_contact_needs_one_lookup_while_all_servers_answer(delay: float) -> No
 
 @pytest.mark.slow
 @pytest.mark.parametrize("slow_server", ["ms1", "ms2", "ms3"])
-def test_a_slow_server_does_not_change_the_median(slow_server: str) -> None:
+def test_a_slow_server_does_not_change_the_median_first_packet_latency(slow_server: str) -> None:
     slow_replies = Fault("ctl.data.reply", source=slow_server, count=ALWAYS, delay_s=0.4)
     lab = start_lab(0.02, slow_replies, agents=9)
     alice, *peers = lab.hosts
@@ -396,7 +413,9 @@ def test_peers_that_cannot_reach_each_other_give_up(delay: float, notified_after
 
 @pytest.mark.slow
 @each_delay
-def test_an_end_that_has_stopped_its_lookups_makes_one_for_a_packet(delay: float) -> None:
+def test_a_pending_tunnel_that_has_stopped_its_lookups_sends_one_for_a_new_packet(
+    delay: float,
+) -> None:
     lab = start_lab(delay)
     alice, bob = lab.hosts
     lab.network.cut_agents_apart()
@@ -409,7 +428,7 @@ def test_an_end_that_has_stopped_its_lookups_makes_one_for_a_packet(delay: float
     assert lab.time_ping(bob, alice) <= lab.first_contact_s + lab.hedge_s + ROUNDING_S
 
 
-def test_without_the_agents_retries_the_stall_shows() -> None:
+def test_without_the_agents_retries_wireguards_5_s_handshake_stall_appears() -> None:
     """This proves that the other tests can fail: WireGuard repeats an initiation only after 5 s."""
     no_retries = Settings(early_packets=False, first_retry_s=1e9, retry_s=1e9, retry_max_s=1e9)
     lab = start_lab(0.02, Fault("data.init"), settings=no_retries)

@@ -60,7 +60,7 @@ class Attacker:
         self.send(MessageType.SYNC, 0, sync.encode())
 
     def run(self, move: "Callable[[Attacker], None]") -> None:
-        """Repeat a move, and assert that the victim's other tunnel notices nothing."""
+        """Repeat an attack step, and assert that the victim's other tunnel is unaffected."""
         honest = self.honest
         device_peer = self.victim.data.peers[honest.data_key]
         pings = honest.app.ping_every(0.1, self.victim.eid, int(ATTACK_S / 0.1))
@@ -98,7 +98,7 @@ class Attacker:
 
 
 def reset_without_end(attacker: Attacker) -> None:
-    """Keep the agreement, and ask for the next reset as soon as one is complete."""
+    """Follow the reset protocol, and request the next reset as soon as one is complete."""
     agreement = attacker.agreement
     agreement.on_sync(attacker.victim_sync, CLOCK)
     if agreement.step is Step.OPEN:
@@ -157,7 +157,7 @@ def test_sync_messages_cause_few_resets_and_harm_no_other_tunnel(
 
 
 @pytest.mark.slow
-def test_a_flood_of_old_syncs_is_answered_within_the_share() -> None:
+def test_answers_to_a_flood_of_old_sync_messages_stay_within_the_peers_cpu_share() -> None:
     attacker = Attacker()
 
     def flood(attacker: Attacker) -> None:
@@ -172,7 +172,7 @@ def test_a_flood_of_old_syncs_is_answered_within_the_share() -> None:
 
 
 @pytest.mark.slow
-def test_mtu_probes_get_short_answers_within_the_share() -> None:
+def test_mtu_probes_get_unamplified_answers_within_the_peers_cpu_share() -> None:
     attacker = Attacker()
     sent = attacker.lab.network.capture()
 
@@ -188,7 +188,7 @@ def test_mtu_probes_get_short_answers_within_the_share() -> None:
     assert max(answers) <= min(probes), "a forged source address amplifies nothing"
 
 
-def test_false_mtu_answers_narrow_only_the_own_path_and_cause_few_probes() -> None:
+def test_false_mtu_answers_lower_only_the_attackers_path_mtu_and_cause_few_probes() -> None:
     attacker = Attacker()
     victim = attacker.victim
     interface_mtu = victim.kernel.mtu_for(attacker.honest.eid)

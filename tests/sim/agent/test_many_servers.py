@@ -28,7 +28,7 @@ def start_large_lab(servers: int, agents: int) -> Lab:
 
 
 class Queue:
-    """Lets a server answer Map-Requests at a fixed rate, and drop those that find no room."""
+    """Lets a server answer Map-Requests at a fixed rate, and drop those that overflow its queue."""
 
     def __init__(self, server: Responder, per_s: float) -> None:
         self.received = 0
@@ -50,7 +50,7 @@ class Queue:
 
 
 class Load:
-    """Agents that take turns to look up addresses which nobody has, at servers with queues."""
+    """Agents that look up unassigned addresses round robin, at servers with request queues."""
 
     def __init__(self, lab: Lab, capacity_per_s: float) -> None:
         self._lab = lab
@@ -72,7 +72,7 @@ class Load:
 
 @pytest.mark.parametrize("servers", [3, 8])
 @pytest.mark.slow
-def test_an_overload_is_not_multiplied_and_ends_with_its_cause(servers: int) -> None:
+def test_retries_do_not_amplify_a_server_overload_which_ends_with_its_cause(servers: int) -> None:
     lab = start_large_lab(servers, AGENTS)
     load = Load(lab, capacity_per_s=100.0 * servers)
     calm, flood, _, after = (

@@ -39,7 +39,9 @@ def time_next_answer(lab: Lab, host: Host) -> float:
 @pytest.mark.slow
 @each_delay
 @pytest.mark.parametrize("dead_server", range(3))
-def test_both_move_while_a_server_is_dead(delay: float, dead_server: int) -> None:
+def test_traffic_resumes_when_both_ends_move_while_a_server_is_dead(
+    delay: float, dead_server: int
+) -> None:
     """An agent that prefers this server has not noticed its death yet."""
     outages = []
     for seed in range(5):
@@ -56,7 +58,9 @@ def test_both_move_while_a_server_is_dead(delay: float, dead_server: int) -> Non
 
 
 @pytest.mark.parametrize("dead_server", [0, *slow(1, 2)])
-def test_both_move_when_no_living_server_has_their_subscriptions(dead_server: int) -> None:
+def test_traffic_resumes_when_both_ends_move_and_no_live_server_has_their_subscriptions(
+    dead_server: int,
+) -> None:
     """Servers have restarted, and the agents have not subscribed again when the third one dies."""
     lab = start_with_flow(0.02, seed=dead_server)
     for server in lab.servers:
@@ -68,7 +72,7 @@ def test_both_move_when_no_living_server_has_their_subscriptions(dead_server: in
 
 @pytest.mark.slow
 @each_delay
-def test_both_move_during_an_election(delay: float) -> None:
+def test_traffic_resumes_when_both_ends_move_during_a_leader_election(delay: float) -> None:
     """Registrations are repeated until the servers can commit and acknowledge them."""
     election_s = 0.6
     for seed in range(5):
@@ -95,7 +99,9 @@ def test_every_server_learns_of_a_move(delay: float) -> None:
 
 
 @pytest.mark.parametrize("delay", [0.0, 0.02])
-def test_a_double_jump_in_two_steps_is_as_fast_as_in_one(delay: float) -> None:
+def test_simultaneous_moves_recover_as_fast_when_the_old_address_is_removed_later(
+    delay: float,
+) -> None:
     """Each host adds its new address, and removes the old one a moment later."""
     outages = []
     for has_two_steps in (False, True):

@@ -76,7 +76,9 @@ def last_handshake(host: Host, peer: Host) -> float | None:
 @pytest.mark.parametrize("delay", [0.02, 0.0])
 @pytest.mark.parametrize("peer_kind", ALL_KINDS)
 @pytest.mark.parametrize("kind", ALL_KINDS)
-def test_every_pair_talks(kind: str, peer_kind: str, delay: float) -> None:
+def test_hosts_behind_every_pair_of_nat_types_connect_over_the_best_path(
+    kind: str, peer_kind: str, delay: float
+) -> None:
     """The path is direct wherever the NATs allow that, and not even the first packet is lost."""
     kinds = kind, peer_kind
     lab = create_lab(delay, *kinds)
@@ -102,7 +104,7 @@ def test_every_pair_talks(kind: str, peer_kind: str, delay: float) -> None:
 @pytest.mark.parametrize("kind", ["keep", "change", "symmetric"])
 @pytest.mark.parametrize("new_address", [None, *slow("198.51.100.200")])
 @pytest.mark.parametrize("role", ["answers", *slow("sends")])
-def test_a_nat_that_restarts_costs_seconds(
+def test_a_nat_restart_interrupts_traffic_for_less_than_4_s(
     kind: str, peer_kind: str, new_address: str | None, role: str
 ) -> None:
     lab, alice, bob = start_with_tunnel(0.02, kind, peer_kind)
@@ -119,7 +121,7 @@ def test_a_nat_that_restarts_costs_seconds(
 @pytest.mark.parametrize("peer_kind", MAIN_KINDS)
 @pytest.mark.parametrize("visited_kind", MAIN_KINDS)
 @pytest.mark.parametrize("both_move", [False, True], ids=["alone", "double jump"])
-def test_a_host_that_leaves_home_and_returns_is_back_in_a_second(
+def test_a_host_that_leaves_its_nat_and_returns_is_reachable_within_a_second(
     visited_kind: str, peer_kind: str, delay: float, both_move: bool
 ) -> None:
     lab, alice, bob = start_with_tunnel(delay, "keep", peer_kind)
@@ -192,7 +194,9 @@ def test_the_path_search_after_a_move_is_repeated(delay: float) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("delay", [0.0, 0.02])
-def test_a_relay_loses_nothing_while_its_server_owes_an_answer(delay: float) -> None:
+def test_relayed_traffic_loses_no_packet_while_its_server_leaves_a_request_unanswered(
+    delay: float,
+) -> None:
     lab, alice, bob = start_with_tunnel(delay, "symmetric", "keep")
     for kind in ("reply", "push", "notify"):
         lab.network.faults.append(Fault(f"ctl.data.{kind}", count=ALWAYS))
@@ -242,7 +246,7 @@ def test_hosts_without_a_nat_send_only_a_probe_for_nat_traversal() -> None:
     assert sum(host.counter("lookup_sent") for host in lab.hosts) == lookups + 1
 
 
-def test_a_host_behind_a_nat_keeps_the_way_open_for_its_peers() -> None:
+def test_a_host_behind_a_nat_keeps_its_bindings_open_with_keepalives_to_peers() -> None:
     """Many NATs forget a flow after 30 s of silence."""
     lab, _, bob = start_with_tunnel(0.02, "change", "none")
     periods = 0
@@ -293,7 +297,9 @@ def test_the_answer_to_the_first_probe_counts_on_a_slow_link() -> None:
 
 
 @pytest.mark.parametrize("knows_nonce", [False, True])
-def test_a_forged_answer_to_a_probe_changes_nothing(knows_nonce: bool) -> None:
+def test_a_forged_nat_probe_answer_does_not_change_the_registered_address(
+    knows_nonce: bool,
+) -> None:
     """The case with the right nonce shows that the forgery is otherwise well formed."""
     lab = create_lab(0.02, "keep")
     [host] = lab.hosts
@@ -313,7 +319,7 @@ def test_a_forged_answer_to_a_probe_changes_nothing(knows_nonce: bool) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_neighbour", [False, True])
-def test_addresses_at_which_nobody_answers_get_few_packets(is_neighbour: bool) -> None:
+def test_unresponsive_addresses_that_a_peer_registers_get_few_packets(is_neighbour: bool) -> None:
     """A peer can register any port of its public address, and any private address."""
     lab = create_lab(0.02)
     liar = lab.add_host(2, nat="change")

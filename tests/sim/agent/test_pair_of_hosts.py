@@ -1,4 +1,4 @@
-"""The promises of a whole agent for a pair of hosts, in the simulator, at several delays.
+"""A whole agent's behaviour for a pair of hosts, in the simulator, at several delays.
 
 The other files here have the scenarios about faults of the network and of several map servers.
 """
@@ -72,7 +72,7 @@ def early_messages(sent: list[Captured], sender: Host | None = None) -> list[byt
 # First contact
 
 
-def test_a_lost_session_leaves_the_up_set_with_the_replies() -> None:
+def test_a_lost_session_is_removed_from_the_up_set_before_packets_are_delivered() -> None:
     """Answers to delivered packets would go to WireGuard, so it cannot wait for the effects."""
     lab, alice, bob = start_pair(0.0)
     ping(lab, alice, bob)
@@ -97,7 +97,7 @@ def test_without_early_packets_the_first_packet_waits_for_the_tunnel(
 
 
 @each_delay
-def test_a_virtual_network_without_early_packets(delay: float) -> None:
+def test_a_tenant_without_early_packets_sends_only_probes_outside_the_tunnel(delay: float) -> None:
     lab = Lab(delay=delay, servers=1)
     lab.apply(set_tenant(0, early_packets=False))
     lab.start()
@@ -119,7 +119,7 @@ def test_a_virtual_network_without_early_packets(delay: float) -> None:
 @pytest.mark.parametrize(
     ("server_delay", "peer_delay"), [(0.001, 0.15), (0.1, 0.001), (0.001, 0.05), (0.02, 0.2)]
 )
-def test_the_map_server_is_much_nearer_or_farther_than_the_peer(
+def test_the_first_ping_is_answered_when_the_server_is_much_nearer_or_farther_than_the_peer(
     server_delay: float, peer_delay: float, early: str, reverse: bool
 ) -> None:
     lab, alice, bob = start_pair(server_delay, reverse, early=early != "off")
@@ -142,7 +142,7 @@ def test_the_map_server_is_much_nearer_or_farther_than_the_peer(
 @each_delay
 @each_order
 @pytest.mark.parametrize("after_s", [1, 3])
-def test_a_peer_reboots_soon_after_the_first_contact(
+def test_a_peer_that_reboots_soon_after_the_first_contact_reconnects_in_two_round_trips(
     delay: float, reverse: bool, after_s: float
 ) -> None:
     lab, alice, bob = start_pair(delay, reverse)
@@ -168,7 +168,9 @@ def test_a_host_that_is_switched_off_is_given_up() -> None:
 
 
 @each_delay
-def test_both_hosts_send_their_first_packet_at_once(delay: float) -> None:
+def test_simultaneous_first_packets_are_answered_in_two_round_trips_without_a_reset(
+    delay: float,
+) -> None:
     lab, alice, bob = start_pair(delay)
     first = alice.app.ping(bob.eid)
     assert ping(lab, bob, alice, 3) <= 4 * delay + ROUNDING_S
@@ -202,7 +204,9 @@ def test_a_notification_that_is_repeated_much_later_changes_nothing(reverse: boo
 
 @each_delay
 @each_order
-def test_a_resumed_server_announces_an_old_lookup(delay: float, reverse: bool) -> None:
+def test_a_paused_servers_late_notification_of_an_old_lookup_causes_no_loss_or_reset(
+    delay: float, reverse: bool
+) -> None:
     """By then the sender of the lookup uses a session, and will make no handshake."""
     lab, alice, bob = start_pair(delay, reverse)
     old_nonce = lab.lookup_nonce(NOTIFIES | BEGINS)
@@ -295,7 +299,9 @@ def test_a_stream_resumes_within_seconds_after_the_peer_reboots(
 
 @each_delay
 @each_order
-def test_a_rebooted_host_sends_first(delay: float, reverse: bool) -> None:
+def test_a_rebooted_host_that_sends_first_is_answered_in_two_round_trips(
+    delay: float, reverse: bool
+) -> None:
     lab, alice, bob = start_pair(delay, reverse)
     ping(lab, alice, bob)
     alice.reboot(down_s=0.5)
@@ -355,7 +361,7 @@ def test_a_restart_of_the_agent_loses_nothing(delay: float, is_server_dead: bool
 
 @each_delay
 @each_order
-def test_packets_in_front_of_the_device_leave_before_its_key_changes(
+def test_packets_queued_at_the_interface_are_sent_before_its_key_changes(
     delay: float, reverse: bool
 ) -> None:
     """With the new key they would be staged, and a reset of the peer would drop them."""
@@ -428,7 +434,7 @@ def test_a_new_key_waits_for_an_address_that_can_be_registered() -> None:
     assert lab.time_ping(bob, alice) < 0.1
 
 
-def test_a_device_without_peers_gets_its_key_back() -> None:
+def test_an_interface_without_peers_gets_its_key_restored() -> None:
     lab, alice, bob = start_pair(0.02)
     alice.data.set_key(bob.data_key)
     lab.run(0.9)
@@ -503,7 +509,7 @@ CHANGES: dict[str, tuple[Callable[[Host, Host], None], int]] = {
 @each_order
 @pytest.mark.parametrize("is_notified", [True, False])
 @pytest.mark.parametrize("change", CHANGES)
-def test_a_known_peer_has_changed_meanwhile(
+def test_a_cached_peer_that_changed_while_idle_is_still_reached(
     delay: float, reverse: bool, is_notified: bool, change: str
 ) -> None:
     lab, alice, bob = start_known_peers(delay, reverse)
@@ -557,7 +563,7 @@ CONTACT_ID = slice(8, 16)  # its place in an early message
 
 @each_delay
 @pytest.mark.parametrize("restart", [False, True])
-def test_recorded_packets_are_rejected(delay: float, restart: bool) -> None:
+def test_replayed_early_packets_are_rejected(delay: float, restart: bool) -> None:
     lab, alice, bob = start_pair(delay)
     sent = lab.network.capture()
     let_session_end(lab, alice, bob)
@@ -584,7 +590,9 @@ def test_recorded_packets_are_rejected(delay: float, restart: bool) -> None:
 
 
 @each_delay
-def test_recorded_packets_are_rejected_although_a_server_names_their_contact(delay: float) -> None:
+def test_replayed_early_packets_are_rejected_although_a_server_names_their_contact(
+    delay: float,
+) -> None:
     lab, alice, bob = start_pair(delay)
     sent = lab.network.capture()
     let_session_end(lab, alice, bob)
@@ -687,7 +695,9 @@ def test_one_notification_introduces_a_peer_and_gives_its_prefix_to_another() ->
         pytest.param(Fault("ctl.data.push"), 2, id="notification"),
     ],
 )
-def test_known_peers_and_one_lost_message(delay: float, fault: Fault, one_way_trips: int) -> None:
+def test_cached_peers_reconnect_without_packet_loss_when_any_one_message_is_lost(
+    delay: float, fault: Fault, one_way_trips: int
+) -> None:
     lab, alice, bob = start_known_peers(delay)
     lab.network.faults.append(replace(fault))
     assert ping(lab, alice, bob) <= one_way_trips * delay + 0.03
@@ -718,7 +728,9 @@ def start_with_two_links(delay: float, reverse: bool, early: bool = True) -> tup
 @each_delay
 @each_order
 @pytest.mark.parametrize("early", [True, False])
-def test_the_first_endpoint_is_unreachable(delay: float, reverse: bool, early: bool) -> None:
+def test_a_peer_whose_first_endpoint_is_unreachable_is_reached_at_its_second(
+    delay: float, reverse: bool, early: bool
+) -> None:
     lab, alice, bob = start_with_two_links(delay, reverse, early)
     lab.network.block(alice.address, bob.address)
     assert ping(lab, alice, bob, 17) <= (0.4 if early else 5) + 8 * delay
@@ -728,7 +740,9 @@ def test_the_first_endpoint_is_unreachable(delay: float, reverse: bool, early: b
 @pytest.mark.slow
 @each_costly_delay
 @each_order
-def test_a_silent_link_is_left_and_later_used_again(delay: float, reverse: bool) -> None:
+def test_traffic_fails_over_from_a_silent_link_and_later_fails_back(
+    delay: float, reverse: bool
+) -> None:
     lab, alice, bob = start_with_two_links(delay, reverse)
     per_second = 50
     # An answer must not arrive at the very moment of a ping, or their order would be arbitrary.

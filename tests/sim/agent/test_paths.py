@@ -26,7 +26,9 @@ def test_public_hosts_without_a_direct_path_use_the_relay(delay: float, reverse:
 
 @each_delay
 @pytest.mark.parametrize(("path_mtu", "expected"), [(1500, 1420), (1440, 1376), (1345, 1280)])
-def test_large_packets_cross_a_black_hole(delay: float, path_mtu: int, expected: int) -> None:
+def test_path_mtu_discovery_lets_large_packets_cross_an_mtu_black_hole(
+    delay: float, path_mtu: int, expected: int
+) -> None:
     lab = start_lab(delay)
     alice, bob = lab.hosts
     lab.network.set_mtu(alice, bob, path_mtu)
@@ -55,7 +57,7 @@ def test_an_unreachable_peer_is_a_problem_until_it_answers(delay: float) -> None
     assert not alice.status().problems
 
 
-def test_an_outage_is_not_taken_for_the_distance_of_the_peer() -> None:
+def test_an_outage_does_not_inflate_the_measured_rtt_to_a_peer() -> None:
     lab = start_lab(0.02)
     alice, bob = lab.hosts
     bob.stop()

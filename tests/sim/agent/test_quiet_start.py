@@ -94,7 +94,7 @@ def test_a_start_just_before_the_expiry_is_in_the_log_when_it_is_acknowledged() 
         assert expires_at(lab.registration(host)) > end
 
 
-def test_a_move_before_the_first_acknowledgement_is_repeated_as_soon_as_any() -> None:
+def test_a_move_before_the_first_acknowledgement_is_retransmitted_without_startup_backoff() -> None:
     lab = start_lab(0.02, agents=1)
     [host] = lab.hosts
     lab.lose_quorum()
@@ -121,7 +121,7 @@ def test_a_host_learns_of_a_revocation_and_a_restart_that_it_has_missed() -> Non
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_start_into_an_overload_sends_little(seed: int) -> None:
+def test_a_host_that_boots_during_a_server_overload_sends_few_messages(seed: int) -> None:
     lab = HostAndServers(seed)
     load = lab.load_of(HostAndServers.boot_into_overload)
     assert load.messages <= 80
@@ -147,7 +147,7 @@ def test_a_silence_causes_a_renewal_and_a_report_only_if_the_servers_have_restar
     assert kinds["ctl.data.register"] == kinds["ctl.data.heartbeat"] == is_restarted
 
 
-def test_a_busy_server_gets_no_reset_and_one_search_and_is_not_said_to_shut_out() -> None:
+def test_an_overloaded_server_causes_one_search_but_no_reset_and_no_revocation_warning() -> None:
     lab = HostAndServers(seed=0)
     silence_responders(lab)
     lab.host.reboot()
@@ -161,7 +161,7 @@ def test_a_busy_server_gets_no_reset_and_one_search_and_is_not_said_to_shut_out(
 @pytest.mark.parametrize(
     ("offset_s", "expected"), [(-86_400, CLOCK_BEHIND), (0, SHUT_OUT)], ids=["behind", "right"]
 )
-def test_a_host_without_handshakes_names_its_clock_if_that_is_behind_its_last_run(
+def test_a_host_without_handshakes_reports_a_clock_that_is_behind_its_last_run(
     offset_s: float, expected: str
 ) -> None:
     lab = HostAndServers(seed=0)
@@ -173,7 +173,7 @@ def test_a_host_without_handshakes_names_its_clock_if_that_is_behind_its_last_ru
     assert [problem.what for problem in lab.host.status().problems] == [expected]
 
 
-def test_a_busy_server_that_dies_gets_resets_again() -> None:
+def test_control_tunnel_resets_resume_when_an_overloaded_server_dies() -> None:
     lab = HostAndServers(seed=0)
     silence_responders(lab)
     lab.host.reboot()
@@ -182,7 +182,7 @@ def test_a_busy_server_that_dies_gets_resets_again() -> None:
     lab.wait_until(lambda: lab.host.counter("handshake_resets_control") >= 3, 2.1 * SELDOM_S)
 
 
-def test_busy_servers_are_asked_all_the_time_while_a_search_would_replace_them() -> None:
+def test_overloaded_servers_are_pinged_continuously_while_a_search_would_replace_them() -> None:
     lab = HostAndServers(seed=0)
     silence_responders(lab)
     lab.host.power_off()
@@ -205,7 +205,7 @@ def test_a_lookup_fails_over_at_once_just_after_a_handshake(delay: float) -> Non
 
 
 @pytest.mark.parametrize("delay", DELAYS)
-def test_a_tunnel_that_breaks_just_after_its_handshake_is_reset_as_soon_as_any(
+def test_a_control_tunnel_that_breaks_just_after_its_handshake_is_reset_without_delay(
     delay: float,
 ) -> None:
     lab = start_lab(delay)

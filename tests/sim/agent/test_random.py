@@ -63,7 +63,7 @@ def test_no_packet_is_lost_however_late_the_map_reply_is(
 
 
 @pytest.mark.parametrize("delay", [0.0, 0.02, *drill(0.002, 0.08)])
-def test_five_percent_loss_never_causes_the_stall(delay: float) -> None:
+def test_five_percent_loss_never_causes_wireguards_5_s_handshake_stall(delay: float) -> None:
     """The application retries every 100 ms, because its packets are lost like any others."""
     times = []
     for seed in range(40):

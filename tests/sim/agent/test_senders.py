@@ -39,7 +39,9 @@ def datagram(source: Endpoint, destination: IPAddress) -> bytes:
         pytest.param(lambda _: Endpoint(LAN[1], 443), id="answers to a peer's subnet"),
     ],
 )
-def test_a_scan_leaves_the_others_their_turns(scanner: Callable[[int], Endpoint]) -> None:
+def test_an_address_scan_does_not_starve_the_lookups_of_other_senders(
+    scanner: Callable[[int], Endpoint],
+) -> None:
     lab, router, peers = start_router(3, Settings(max_lookups=32, lookups_per_s=20))
     for turn in range(600):
         lab.after(turn / 200, router.route, datagram(scanner(turn), OVERLAY[5000 + turn]))
@@ -51,7 +53,7 @@ def test_a_scan_leaves_the_others_their_turns(scanner: Callable[[int], Endpoint]
     assert [len(peer.app.received) for peer in peers] == [1, 1, 1]
 
 
-def test_the_sender_with_the_most_tunnels_makes_room() -> None:
+def test_a_full_table_evicts_a_tunnel_of_the_sender_with_the_most_tunnels() -> None:
     lab, router, (first, *many, last) = start_router(6, Settings(max_tunnels=4))
     for source, peer in [(LAN[1], first), *((LAN[2], each) for each in many), (LAN[3], last)]:
         router.route(ip_packet(source, peer.eid, ONE_WAY))
@@ -62,7 +64,9 @@ def test_the_sender_with_the_most_tunnels_makes_room() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("pause_s", [0.021, 1.0], ids=["during the handshake", "after it"])
-def test_a_sender_cannot_hide_its_tunnels_behind_names(pause_s: float) -> None:
+def test_a_sender_cannot_evade_its_tunnel_quota_by_opening_tunnels_with_dns_queries(
+    pause_s: float,
+) -> None:
     lab, router, peers = start_router(10, Settings(max_tunnels=8))
     for peer in peers[:4]:
         router.resolve(peer.name, may_contact=True)

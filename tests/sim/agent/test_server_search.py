@@ -20,7 +20,7 @@ from wgmap_cluster.state.rows import SigningKey
 from wgmap_cluster.stream.messages import Removed
 
 FIND_S = 20.0
-STRANGER = ip_address("198.51.100.1")
+SEARCHER = ip_address("198.51.100.1")
 ALWAYS = 1 << 30  # as the count of a fault
 
 
@@ -51,7 +51,7 @@ def start(nat: str | None = None) -> tuple[Lab, Host, SigningKey]:
     host = lab.add_host(1, nat=nat)
     lab.start()
     assert host.saved.cluster_key is not None
-    return lab, host, lab.state.signing_keys[1]
+    return lab, host, lab.state.cluster_keys[1]
 
 
 def replace_all(lab: Lab) -> None:
@@ -86,7 +86,7 @@ def test_a_host_that_was_off_finds_the_new_servers_at_one_old_address(nat: str |
     assert host.counter("server_searches") == searches
 
 
-def test_a_host_that_never_ran_finds_them_with_its_configured_key() -> None:
+def test_a_host_that_never_ran_finds_the_new_servers_with_its_configured_cluster_key() -> None:
     lab = Lab(delay=0.02, agents=0)
     host = lab.add_host(1)
     host.cluster_key = lab.rotate_key()
@@ -116,7 +116,7 @@ def test_a_removed_server_does_not_capture_a_host_whose_server_answers(links: in
     assert host.counter("server_list_found") == 0
 
 
-def test_a_faster_answer_under_the_old_key_loses() -> None:
+def test_a_removed_servers_faster_answer_under_the_old_cluster_key_is_not_adopted() -> None:
     lab, host, stolen = start()
     host.power_off()
     replace_all(lab)
@@ -128,7 +128,7 @@ def test_a_faster_answer_under_the_old_key_loses() -> None:
 
 
 @pytest.mark.slow
-def test_a_longer_forged_chain_stops_the_search_and_is_reported() -> None:
+def test_a_longer_forged_key_chain_stops_the_search_and_is_reported() -> None:
     lab, host, stolen = start()
     host.power_off()
     replace_all(lab)
@@ -174,35 +174,35 @@ def test_a_list_from_a_server_that_lags_is_ignored() -> None:
     assert (tunnels(host), host.saved.cluster_key) == (members(lab), key)
 
 
-def test_a_new_configuration_overrules_what_was_learned() -> None:
+def test_a_changed_configuration_overrides_the_learned_cluster_key() -> None:
     lab, host, _ = start()
     host.stop()
     host.saved.cluster_key = ClusterKey.of(99, bytes(32))  # as after a capture
-    host.cluster_key = ClusterKey(1, lab.state.signing_keys[1].public)
+    host.cluster_key = ClusterKey(1, lab.state.cluster_keys[1].public)
     host.start()
     lab.wait_until(lambda: host.saved.cluster_key == host.cluster_key, FIND_S)
 
 
-def test_a_server_answers_only_members_and_only_while_it_is_one() -> None:
+def test_a_server_answers_searches_only_with_the_cluster_key_and_while_in_the_cluster() -> None:
     lab = Lab(agents=0)
     key = lab.rotate_key()
     server = lab.servers[0]
     nonce = bytes(search.NONCE_BYTES)
     query = search.Query(key, nonce).encode()
-    strangers = (
+    invalid_queries = (
         search.Query(ClusterKey.of(1, bytes(32)), nonce).encode(),
         search.Query(key._replace(number=2), nonce).encode(),
         search.Query(key, nonce).seal(search.QUERY, bytes(2)),  # without the padding
     )
-    assert not any(server.answer_search(data, STRANGER) for data in strangers)
-    answered = Counter(bool(server.answer_search(query, STRANGER)) for _ in range(1000))
+    assert not any(server.answer_search(data, SEARCHER) for data in invalid_queries)
+    answered = Counter(bool(server.answer_search(query, SEARCHER)) for _ in range(1000))
     assert answered[True] == pytest.approx(SOURCE_RATE[1], abs=1)
-    assert server.answer_search(query, STRANGER + 1), "a flood uses up only its sender's share"
+    assert server.answer_search(query, SEARCHER + 1), "a flood uses up only its sender's share"
     server.set_lease(0.0)
-    assert not server.answer_search(query, STRANGER + 1), "it may have been removed"
+    assert not server.answer_search(query, SEARCHER + 1), "it may have been removed"
     lab.remove_server(3)
-    assert not lab.servers[1].answer_search(query, STRANGER), "the key is retired"
+    assert not lab.servers[1].answer_search(query, SEARCHER), "the key is retired"
     lab.rotate_key()
-    assert server.answer_search(query, STRANGER + 1), "links need no lease"
+    assert server.answer_search(query, SEARCHER + 1), "links need no lease"
     server.service.on_replica_message(Removed(), lab.now)
-    assert not server.answer_search(query, STRANGER + 1)
+    assert not server.answer_search(query, SEARCHER + 1)

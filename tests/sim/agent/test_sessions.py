@@ -72,7 +72,7 @@ def test_a_running_handshake_is_not_reset_when_the_peer_turns_out_to_be_near() -
 
 @each_delay
 @each_order
-def test_a_new_key_loses_nothing(delay: float, reverse: bool) -> None:
+def test_a_key_rotation_loses_no_packet(delay: float, reverse: bool) -> None:
     lab = start_lab(delay)
     alice, bob = pair(lab, reverse)
     streams = start_streams(alice, bob, 10)
@@ -88,7 +88,7 @@ def test_a_new_key_loses_nothing(delay: float, reverse: bool) -> None:
 
 @each_delay
 @each_order
-def test_a_peer_that_has_not_heard_of_the_new_key_gets_everything(
+def test_a_peer_that_is_notified_late_of_a_new_key_receives_every_packet(
     delay: float, reverse: bool
 ) -> None:
     """No server notifies the peer for some seconds, so repeated packets use the old key as well."""
@@ -110,7 +110,7 @@ def test_a_peer_that_has_not_heard_of_the_new_key_gets_everything(
 @pytest.mark.slow
 @each_order
 @pytest.mark.parametrize("dropped", ["ctl.data.notify", "ctl.data"])
-def test_a_peer_that_hears_of_the_new_key_first_gets_everything(
+def test_a_peer_that_learns_of_a_new_key_before_its_owners_ack_receives_every_packet(
     dropped: str, reverse: bool
 ) -> None:
     """The key is committed, but an election delays the acknowledgement to its owner."""
@@ -148,7 +148,9 @@ def test_two_new_keys_at_once_lose_only_packets_in_transit(delay: float) -> None
 @pytest.mark.slow
 @each_order
 @pytest.mark.parametrize("after_ms", range(50, 100, 10))
-def test_a_new_key_during_the_handshake_for_the_peers_new_key(after_ms: int, reverse: bool) -> None:
+def test_a_key_rotation_during_the_handshake_for_the_peers_new_key_loses_no_packet(
+    after_ms: int, reverse: bool
+) -> None:
     """The first key's handshake may complete just before the second key ends its session."""
     lab = start_lab(0.0)
     alice, bob = lab.hosts
@@ -186,7 +188,9 @@ def test_overloaded_agents_get_through_a_series_of_new_keys(message_cost_s: floa
 @pytest.mark.slow
 @each_delay
 @each_order
-def test_a_slow_peer_that_has_consented_is_waited_for(delay: float, reverse: bool) -> None:
+def test_no_unilateral_reset_happens_while_a_slow_peer_has_consented(
+    delay: float, reverse: bool
+) -> None:
     """Its own reset is still to come, and would destroy a session that Bob had made alone."""
     lab = start_lab(delay)
     alice, bob = pair(lab, reverse)
@@ -208,7 +212,9 @@ def test_a_slow_peer_that_has_consented_is_waited_for(delay: float, reverse: boo
 @pytest.mark.slow
 @each_delay
 @each_order
-def test_a_peer_that_answers_packets_is_waited_for(delay: float, reverse: bool) -> None:
+def test_no_unilateral_reset_happens_while_the_peer_acknowledges_packets(
+    delay: float, reverse: bool
+) -> None:
     """A busy agent answers at once, but sends a sync only after it has changed its interface."""
     lab = start_lab(delay)
     alice, bob = pair(lab, reverse)
@@ -248,7 +254,7 @@ def test_an_agent_that_has_become_slow_gets_its_tunnel_back() -> None:
 
 
 @pytest.mark.parametrize("after_s", [0.0, 0.03, *slow(0.06, 0.1)])
-def test_an_agent_restarts_during_a_key_rotation(after_s: float) -> None:
+def test_a_key_rotation_completes_after_a_restart_of_the_agent(after_s: float) -> None:
     """The new key is on the disk, and the device may still have the old one."""
     lab = start_lab(0.02)
     alice, bob = lab.hosts
@@ -264,7 +270,7 @@ def test_an_agent_restarts_during_a_key_rotation(after_s: float) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("down_ms", range(560, 610, 10))
-def test_a_peer_that_returns_just_as_the_wait_for_it_ends_loses_nothing(down_ms: int) -> None:
+def test_a_peer_that_returns_just_at_the_consent_timeout_loses_no_packet(down_ms: int) -> None:
     """The peer's initiation would arrive between a slow dump and the reset that follows it."""
     lab = Lab(delay=0.02)
     for host in lab.hosts:
@@ -314,7 +320,7 @@ def test_a_handshake_that_completes_just_before_a_reset_loses_nothing() -> None:
 
 
 @each_delay
-def test_what_other_programs_remove_is_restored(delay: float) -> None:
+def test_kernel_state_that_another_program_removes_is_restored(delay: float) -> None:
     lab = start_lab(delay)
     alice, bob = lab.hosts
     alice.app.ping(bob.eid)

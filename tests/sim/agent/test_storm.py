@@ -34,7 +34,7 @@ def run_and_find_peak(lab: Lab, servers: Iterable[ServerHost]) -> int:
 
 
 @pytest.mark.slow
-def test_a_lost_server_and_its_return_cause_no_storm() -> None:
+def test_a_lost_server_and_its_return_cause_no_message_storm() -> None:
     """In no second does a server get a message from nearly every agent."""
     lab = Lab(seed=1, delay=0.01, agents=AGENTS)
     lab.checks_invariants = False

@@ -35,7 +35,9 @@ def has_two_subscriptions(host: Host) -> bool:
 @pytest.mark.parametrize("delay", [0.0, 0.02])
 @pytest.mark.parametrize("role", ["requester", "destination"])
 @pytest.mark.parametrize("dead_server", range(3))
-def test_any_server_may_die_just_before_a_change(delay: float, role: str, dead_server: int) -> None:
+def test_a_mapping_change_reaches_subscribers_whichever_server_died_just_before(
+    delay: float, role: str, dead_server: int
+) -> None:
     lab = start_with_tunnels(delay, seed=dead_server)
     subscriber, mover = lab.hosts if role == "requester" else reversed(lab.hosts)
     assert has_two_subscriptions(subscriber), lab.trace()
@@ -63,7 +65,7 @@ def test_a_single_server_is_not_asked_twice() -> None:
     assert alice.counter("now.peers_subscriptions_1") == 1
 
 
-def test_a_peer_that_was_revoked_while_the_agent_was_dead_goes_with_one_answer() -> None:
+def test_a_peer_revoked_while_the_agent_was_down_is_removed_after_one_server_answer() -> None:
     """The agent finds it only on the device, so no revocation names it. Then the servers die."""
     lab = Lab(delay=0.02, agents=1)
     (alice,) = lab.hosts
@@ -110,7 +112,9 @@ def start_until_expiry() -> tuple[Lab, Host, Host]:
 
 
 @pytest.mark.slow
-def test_a_right_ends_unless_answering_servers_confirm_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_peer_is_removed_if_servers_with_a_quorum_do_not_confirm_its_mapping(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     lab, alice, bob = start_until_expiry()
     ignore_lookups(lab, bob, monkeypatch)
     lab.run(60)
@@ -124,7 +128,7 @@ def test_a_right_ends_unless_answering_servers_confirm_it(monkeypatch: pytest.Mo
 @pytest.mark.parametrize(
     ("begin", "end"), [(Lab.kill_servers, Lab.revive_servers), (Lab.lose_quorum, Lab.regain_quorum)]
 )
-def test_a_right_outlasts_an_outage_and_its_end(
+def test_a_peer_is_kept_during_and_after_an_outage_of_the_servers(
     begin: Callable[[Lab], None], end: Callable[[Lab], None]
 ) -> None:
     lab, alice, bob = start_until_expiry()

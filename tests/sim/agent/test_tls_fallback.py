@@ -76,7 +76,7 @@ def test_a_host_without_udp_registers_and_is_reached(delay: float, guest_begins:
 
 
 @pytest.mark.slow
-def test_without_the_setting_the_host_says_why_and_keeps_trying_udp() -> None:
+def test_without_tls_fallback_the_host_reports_blocked_udp_and_keeps_trying_udp() -> None:
     lab, guest, _ = start_without_udp(0.02, offers_tls=False)
     lab.run(600)
     status = guest.status()
@@ -92,7 +92,7 @@ def test_without_the_setting_the_host_says_why_and_keeps_trying_udp() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("delay", DELAYS)
-def test_checks_of_udp_cost_no_packet_and_the_return_no_session(delay: float) -> None:
+def test_udp_checks_lose_no_packet_and_the_return_to_udp_keeps_the_session(delay: float) -> None:
     lab, guest, peer = start_without_udp(delay)
     lab.time_ping(peer, guest)
     lab.run(3)
@@ -154,7 +154,7 @@ def test_no_link_is_opened_while_any_tunnel_works_over_udp() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("event", "limit_s"), [("break", 4), ("restart", 2), ("move", 1)])
-def test_lost_links_are_replaced(event: str, limit_s: float) -> None:
+def test_broken_tls_links_are_reconnected(event: str, limit_s: float) -> None:
     lab, guest, peer = start_without_udp(0.02)
     lab.time_ping(peer, guest)
     lab.run(100)
@@ -183,7 +183,7 @@ def test_a_move_to_a_network_with_udp_ends_the_links_at_once() -> None:
 
 
 def start_without_handshakes(lab: Lab) -> Host:
-    """Start both hosts, and return the one of which the servers hear only probes over UDP."""
+    """Start both hosts, and return the one whose UDP probes pass, but not its handshakes."""
     victim, peer = lab.hosts
     lab.network.faults.append(Fault("ctl", source=victim.name, count=ALWAYS))
     victim.start()
@@ -213,7 +213,7 @@ def test_a_host_without_handshakes_keeps_one_link_until_another_tunnel_works(del
 
 
 @pytest.mark.parametrize("number", range(3))
-def test_the_last_resort_tries_each_server(number: int) -> None:
+def test_the_last_resort_tls_link_is_tried_at_each_server(number: int) -> None:
     lab = create_lab(0.02, offers_tls=False)
     lab.servers[number].offer_tls()
     victim = start_without_handshakes(lab)
@@ -222,7 +222,7 @@ def test_the_last_resort_tries_each_server(number: int) -> None:
 
 
 @pytest.mark.slow
-def test_the_only_server_gets_its_tunnel_back_on_udp() -> None:
+def test_the_control_tunnel_to_a_single_server_returns_from_tls_to_udp() -> None:
     lab = create_lab(0.02)
     for server in lab.servers[1:]:
         server.die()

@@ -56,15 +56,15 @@ class PlainHost(Machine):
             self.device.send(Payload(payload.destination, payload.source, b"pong"))
 
 
-def strangers(delay: float) -> tuple[World, PlainHost, PlainHost]:
-    """Return two hosts whose devices have no peers."""
+def unconfigured_hosts(delay: float) -> tuple[World, PlainHost, PlainHost]:
+    """Return two hosts whose WireGuard interfaces have no peers."""
     network = Network(World(seed=1), delay)
     return network.world, PlainHost(network, 1), PlainHost(network, 2)
 
 
 def peers(delay: float) -> tuple[World, PlainHost, PlainHost]:
     """Return two hosts that know each other, and have no session."""
-    world, alice, bob = strangers(delay)
+    world, alice, bob = unconfigured_hosts(delay)
     alice.add_peer(bob)
     bob.add_peer(alice)
     return world, alice, bob
@@ -86,15 +86,15 @@ def test_crossing_initiations_cost_five_seconds(delay: float) -> None:
 
 
 def test_an_initiation_to_a_device_that_does_not_know_the_peer_costs_five_seconds() -> None:
-    world, alice, bob = strangers(0.02)
+    world, alice, bob = unconfigured_hosts(0.02)
     alice.add_peer(bob)
     alice.send(bob)
     world.after(0.03, bob.add_peer, alice)
     assert alice.time_answer() > 5
 
 
-def test_a_reset_ends_the_stall_but_a_keepalive_or_the_endpoint_does_not() -> None:
-    world, alice, bob = strangers(0.02)
+def test_a_peer_reset_ends_the_handshake_stall_but_a_keepalive_or_new_endpoint_does_not() -> None:
+    world, alice, bob = unconfigured_hosts(0.02)
     alice.add_peer(bob)
     alice.send(bob)
     world.run(0.1)

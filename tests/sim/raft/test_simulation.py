@@ -8,7 +8,7 @@ from support.sim.raft.world import simulate
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", [1, *drill(*range(11, 101, 10))])
-def test_three_servers_lose_nothing(first: int) -> None:
+def test_three_servers_keep_the_raft_invariants_under_random_faults(first: int) -> None:
     runs = [simulate(seed) for seed in range(first, first + 10)]
     assert sum(run.counts["applied"] for run in runs) > 1000
     assert sum(run.counts["reads"] for run in runs) > 200
@@ -16,13 +16,15 @@ def test_three_servers_lose_nothing(first: int) -> None:
 
 
 @pytest.mark.parametrize("first", [*slow(1), *drill(6, 11, 16)])
-def test_five_servers_lose_nothing(first: int) -> None:
+def test_five_servers_keep_the_raft_invariants_under_random_faults(first: int) -> None:
     runs = [simulate(seed, count=5) for seed in range(first, first + 5)]
     assert sum(run.counts["applied"] for run in runs) > 500
 
 
 @pytest.mark.parametrize("count", [1, 2])
-def test_one_and_two_servers_lose_nothing(count: int) -> None:
+def test_clusters_of_one_and_two_servers_keep_the_raft_invariants_under_random_faults(
+    count: int,
+) -> None:
     runs = [simulate(seed, count=count) for seed in range(1, 6)]
     assert sum(run.counts["applied"] for run in runs) > 250
 

@@ -79,7 +79,7 @@ def test_slow_disks_elect_a_new_leader(seed: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
-def test_timeouts_have_a_limit_and_come_back_down(seed: int) -> None:
+def test_adaptive_election_timeouts_are_capped_and_shrink_again(seed: int) -> None:
     world = start(seed)
     set_disks(world, 5.0)
     commit(world, world.servers["ms1"])
@@ -114,7 +114,7 @@ def test_distant_servers_elect_a_leader_and_commit(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", [1, *slow(2, 3)])
-def test_changing_timeouts_lose_nothing_under_faults(seed: int) -> None:
+def test_adaptive_timeouts_keep_the_raft_invariants_under_faults(seed: int) -> None:
     """The world checks Raft's invariants after every step."""
     world = start(seed)
     for server in world.up():

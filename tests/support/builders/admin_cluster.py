@@ -20,9 +20,9 @@ from wgmap_cluster.admin.http.server import AdminServer
 from wgmap_cluster.cli.main import main
 from wgmap_cluster.config import ServerConfig, ServerSection
 from wgmap_cluster.log.voters import Member
+from wgmap_cluster.runtime.state_dir import make_keys
 from wgmap_cluster.state.commands import Command, SetTenant, encode
 from wgmap_cluster.state.machine import Machine
-from wgmap_cluster.state_dir import make_keys
 from wgmap_cluster.stream.notes import ServerNote
 
 STALENESS_S = 0.2
@@ -67,8 +67,10 @@ class Ended:
 
 def config(name: str, staleness_s: float, state_dir: Path | None = None) -> ServerConfig:
     """Return a minimal server configuration."""
-    folder = state_dir or Path("/unused")
-    return ServerConfig(server=ServerSection(name=name, state_dir=folder, staleness_s=staleness_s))
+    directory = state_dir or Path("/unused")
+    return ServerConfig(
+        server=ServerSection(name=name, state_dir=directory, staleness_s=staleness_s)
+    )
 
 
 async def found(

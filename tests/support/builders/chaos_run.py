@@ -97,7 +97,7 @@ def revoked_peer(at: float) -> HostilePeer:
 def dumps(
     has_peer: Callable[[float], bool], *, informed_at: float = 0.0, until: int = 400
 ) -> list[Record]:
-    """Return a dump of a1 for every fifth second. It saves the revocation at ``informed_at``."""
+    """Return a1's state dump for every fifth second, with the revocation from ``informed_at``."""
     return [
         DeviceDump(
             agent="a1",

@@ -1,4 +1,4 @@
-"""Deciders on top of logs, which a test starts and stops one by one."""
+"""Deciders, which turn commands into log entries, for tests to start and stop one by one."""
 
 import asyncio
 from contextlib import suppress

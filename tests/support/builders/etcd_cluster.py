@@ -44,7 +44,7 @@ class PatientLog(EtcdLog):
 
 
 class Cluster(LogCluster[EtcdLog]):
-    """Servers that share a new prefix. Call ``found`` before ``start``."""
+    """Map servers that share a new key prefix in etcd. Call ``found`` before ``start``."""
 
     def __init__(self, base: Path, count: int, etcd: EtcdCluster) -> None:
         super().__init__(base, count)
@@ -85,7 +85,7 @@ class Cluster(LogCluster[EtcdLog]):
             member.thaw()
 
     async def compact(self) -> None:
-        """Take as many snapshots as it takes to delete all present entries."""
+        """Take snapshots until all present log entries are deleted."""
         log = next(iter(self.logs.values()))
         for _ in range(keys.KEPT_GENERATIONS):
             await self.settled()

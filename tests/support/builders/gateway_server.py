@@ -98,7 +98,7 @@ class GatewayServer:
     # Datagrams
 
     def receive(self, now: float, member: int, datagram: bytes) -> list[tuple[int, bytes]]:
-        """Serve a member's datagram, and return the resulting ones with their recipients."""
+        """Handle a group member's datagram; return the datagrams sent and their recipients."""
         self._responder.now = now
         return [
             (_MEMBERS[send.destination], part)
@@ -111,7 +111,7 @@ class GatewayServer:
         return ServerClient(timers, schedule_for(ADDRESS), listener, Counter(), Random(0))
 
     def serve(self, now: float, client: ServerClient) -> None:
-        """Answer the client of member 1 until it sends nothing more."""
+        """Answer the policy queries of member 1's client until it sends no more."""
         while (datagrams := client.take_datagrams()) and self.is_up:
             for _, datagram in datagrams:
                 self._record_query(datagram)

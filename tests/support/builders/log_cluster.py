@@ -29,8 +29,8 @@ class ListMachine:
         rows = list(zip(self.indices, self.commands, strict=True))
         return (msgpack.packb(rows[start : start + 50]) for start in range(0, len(rows), 50))
 
-    def load(self, pieces: Iterator[bytes]) -> Callable[[], None]:
-        rows = [row for piece in pieces for row in msgpack.unpackb(piece)]
+    def load(self, chunks: Iterator[bytes]) -> Callable[[], None]:
+        rows = [row for chunk in chunks for row in msgpack.unpackb(chunk)]
 
         def install() -> None:
             self.indices = [index for index, _ in rows]

@@ -8,7 +8,6 @@ from prometheus_client.core import Metric
 from wgmap_agent.core.types import Status
 from wgmap_agent.host import metrics as agent
 from wgmap_cluster.admin import metrics as server
-from wgmap_cluster.admin.api.alerts import TestAlert
 from wgmap_cluster.admin.fleet import Fleet
 from wgmap_cluster.admin.replica import Replica
 
@@ -22,7 +21,7 @@ def server_names() -> set[str]:
     """Return the names of a server's metrics, on either engine."""
     replica = Replica(Path())
     fleet = Fleet(replica.machine)
-    families = server.families(replica, {}, None, TestAlert(has_metrics=True), fleet, {})
+    families = server.families(replica, {}, None, fleet, {})
     return _names([*families, *server.gateway_families({}), *server.etcd_families({}, {})])
 
 

@@ -8,7 +8,7 @@ from wgmap_cluster.config import OidcSection
 
 
 def guide_block(language: str) -> str:
-    return pages.read("sign-in").partition(f"```{language}\n")[2].partition("```")[0]
+    return pages.read("operate/sign-in").partition(f"```{language}\n")[2].partition("```")[0]
 
 
 def guide_section(issuer: str, ca: Path) -> OidcSection:

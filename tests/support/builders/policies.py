@@ -7,7 +7,7 @@ from hashlib import sha256
 from support.builders.state_machine import ORIGIN
 from wgmap_cluster.policy import file
 from wgmap_cluster.state.commands import Command, PutPolicyPiece, SetPolicy
-from wgmap_cluster.state.rows import POLICY_PIECE_BYTES, Policy, PolicyPiece, Row
+from wgmap_cluster.state.rows import POLICY_CHUNK_BYTES, Policy, PolicyPiece, Row
 
 
 def rule(name: str, source: str, destination: str, *ports: str, same: Sequence[str] = ()) -> str:
@@ -17,23 +17,23 @@ def rule(name: str, source: str, destination: str, *ports: str, same: Sequence[s
     return f"[rules.{name}]\n{''.join(lines)}"
 
 
-def pieces(text: str, tenant: int = 0) -> list[PolicyPiece]:
+def chunks(text: str, tenant: int = 0) -> list[PolicyPiece]:
     data = file.parse(text).document.encode()
     digest = sha256(data).digest()
     return [
-        PolicyPiece(tenant, digest, number, data[start : start + POLICY_PIECE_BYTES])
-        for number, start in enumerate(range(0, len(data), POLICY_PIECE_BYTES))
+        PolicyPiece(tenant, digest, number, data[start : start + POLICY_CHUNK_BYTES])
+        for number, start in enumerate(range(0, len(data), POLICY_CHUNK_BYTES))
     ]
 
 
 def policy_rows(text: str, tenant: int = 0) -> list[Row]:
     """Return the rows of a policy that is in force."""
-    rows = pieces(text, tenant)
+    rows = chunks(text, tenant)
     return [*rows, Policy(tenant, rows[0].digest, ORIGIN.wall, ORIGIN.operator)]
 
 
 def policy_commands(text: str, tenant: int = 0) -> list[Command]:
     """Return the commands that upload a policy; the last one puts it in force."""
-    rows = pieces(text, tenant)
+    rows = chunks(text, tenant)
     uploads = [PutPolicyPiece(row, ORIGIN) for row in rows]
     return [*uploads, SetPolicy(tenant, rows[0].digest, "", ORIGIN)]

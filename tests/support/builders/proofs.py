@@ -1,4 +1,4 @@
-"""Certificates with any content, and the hosts that hold them, without a ledger."""
+"""Certificates with any content, and the hosts that have them, without the signer's ledger."""
 
 from hashlib import sha256
 from typing import Any
@@ -24,7 +24,7 @@ SERIAL = 10
 
 
 def secret_of(name: str) -> bytes:
-    """Return the holder's private key in a host's invitation."""
+    """Return the private subject key in a host's invitation."""
     return sha256(name.encode()).digest()
 
 
@@ -48,6 +48,6 @@ def renew(trust: Trust, **fields: Any) -> None:
 
 
 def admit(trust: Trust, proof: bytes, data_key: bytes) -> Verified:
-    """Check a proof, and then its certificate against a host's floor and fence."""
+    """Verify a peer's proof, then check its certificate against a host's floor and fence."""
     verify_proof(trust.credentials.signer, proof, data_key)
     return trust.peer(certificate_in(proof))

@@ -10,12 +10,12 @@ from support.builders.proofs import trust_of
 from support.builders.state_machine import prefix
 from support.core_control import SERVERS
 from wgmap.addresses import IPNetwork
-from wgmap.protocol.following import Answer, Assignment
+from wgmap.protocol.assignments import Answer, Assignment
 from wgmap.protocol.trust import Trust
+from wgmap_agent.assignment.assignments import Assignments, Outcome
 from wgmap_agent.config import Files
 from wgmap_agent.core.problems import Problems
 from wgmap_agent.core.types import CONTROL_PREFIX, Group
-from wgmap_agent.host.assignments import Assignments, Outcome
 
 ADDRESS = "10.66.0.2/32"
 OVERLAY = "10.66.0.0/16", "fd66::/64"
@@ -45,8 +45,8 @@ def identity(**changes: Any) -> dict[str, Any]:
     }
 
 
-class Follower:
-    """A host that takes any network and pool, with a stub for its core."""
+class AssignedHost:
+    """A host that accepts any network and pool in its assignment, with a stub for its core."""
 
     def __init__(self, trust: Trust | None, **stored: Any) -> None:
         own = {"agent": {"managed_routes": True}, "gateway": {"key_file": "/gateway.key"}}

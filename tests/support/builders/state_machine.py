@@ -130,9 +130,9 @@ def set_peer(
     return SetPeer(peer.number, new_name or name, control_key, spec, ORIGIN, if_match, move_to)
 
 
-def load_snapshot(machine: Machine, pieces: Iterable[bytes]) -> None:
+def load_snapshot(machine: Machine, chunks: Iterable[bytes]) -> None:
     """Replace a machine's state at once. Raises SnapshotError, and then changes nothing."""
-    install = machine.load(iter(pieces))
+    install = machine.load(iter(chunks))
     install()
 
 
@@ -159,7 +159,7 @@ def register(
 
 
 def completed(state: State, command: Command) -> Command:
-    """Return a command with the results of its proposer's searches."""
+    """Return a command with the results of the searches that precede its proposal."""
     search = searches.complete(state, command)
     while (result := searches.advance(search)) is None:
         pass
@@ -167,14 +167,14 @@ def completed(state: State, command: Command) -> Command:
 
 
 def entry_for(machine: Machine, data: bytes) -> tuple[bytes, Done | Refused]:
-    """Return the entry and the result of an encoded command."""
+    """Return the log entry and the result of an encoded command."""
     entry, [result] = evaluate(machine, "ms1", [data])
     assert not isinstance(result, Refused) or result.reason is not Reason.BUG, result
     return entry, result
 
 
 def commit(machine: Machine, index: int, data: bytes) -> Done | Refused:
-    """Decide an encoded command, and apply its entry at an index."""
+    """Turn an encoded command into a log entry, and apply that at a log index."""
     entry, result = entry_for(machine, data)
     assert machine.apply(index, entry)
     return result

@@ -37,8 +37,8 @@ from wgmap_cluster.state.rows import (
 from wgmap_cluster.stream.messages import BarrierDone, Frame, Lease, Source, ToReplica
 
 CONTROL = ipaddress.IPv6Address("fd77:676d:6170::")
-# With long turns, one call returns all notifications of a small network.
-SETTINGS = Settings(CONTROL + 0xFFFF, notifications_per_turn=256)
+# With large batches, one call returns all notifications of a small network.
+SETTINGS = Settings(CONTROL + 0xFFFF, notification_batch=256)
 NONCE = NOTIFIES | BEGINS | 77  # of a first contact
 
 
@@ -150,7 +150,7 @@ def record(row: Mapping) -> Record:
 
 
 def give(service: Service, datagram: bytes, source: Source, now: float) -> list[Action]:
-    """Admit a datagram to a service, and serve it at once."""
+    """Pass a datagram to a responder service, and have it handled at once."""
     is_admitted = service.admit(datagram, source, now)
     return list(service.serve(datagram, source, now)) if is_admitted else []
 
@@ -176,7 +176,7 @@ class Network:
     @property
     def index(self) -> int:
         """The index of the tables that answers come from."""
-        return self.service.follower.tables.index
+        return self.service.consumer.tables.index
 
     def copy(self, index: int, *rows: Row) -> list[Action]:
         self.service.on_replica_message(Frame(index, rows, begins=True), self.now)

@@ -28,7 +28,7 @@ class Files(NamedTuple):
         return ssl.create_default_context(cafile=str(self.certificate))
 
 
-def make(folder: Path, *addresses: str, hours: int = 1) -> Files:
+def make(directory: Path, *addresses: str, hours: int = 1) -> Files:
     """Write a certificate for localhost, 127.0.0.1 and these addresses, and its key."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "wgmap test")])
@@ -64,7 +64,7 @@ def make(folder: Path, *addresses: str, hours: int = 1) -> Files:
         )
         .sign(key, hashes.SHA256())
     )
-    files = Files(folder / "tls.crt", folder / "tls.key")
+    files = Files(directory / "tls.crt", directory / "tls.key")
     files.certificate.write_bytes(certificate.public_bytes(serialization.Encoding.PEM))
     files.key.touch(mode=0o600)
     files.key.write_bytes(

@@ -70,17 +70,17 @@ def section(files: tls.Files, port: int, oidc: OidcSection | None = None) -> Adm
 
 
 async def issue(cluster: Cluster, name: str, role: Role, tenant: int | None = None) -> str:
-    """Put a new token into the log, and return its text."""
+    """Commit a new API token to the log, and return its text."""
     text, token = tokens.make(name, role, tenant)
     await cluster.apply(CreateToken(token, ORIGIN))
     return text
 
 
 @asynccontextmanager
-async def opening(folder: Path, oidc: OidcSection | None = None) -> AsyncIterator[Opened]:
-    files = tls.make(folder)
+async def opening(directory: Path, oidc: OidcSection | None = None) -> AsyncIterator[Opened]:
+    files = tls.make(directory)
     port = free_port()
-    cluster = await found(folder / "admin.sock")
+    cluster = await found(directory / "admin.sock")
     issued = {role.name.lower(): await issue(cluster, role.name.lower(), role) for role in Role}
     server = AdminServer(cluster.api, cluster.socket, section(files, port, oidc))
     await server.start()

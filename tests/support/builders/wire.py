@@ -19,7 +19,7 @@ def wire(
     ends: tuple[Namespace, Namespace],
     addresses: tuple[Iterable[str], Iterable[str]],
     quality: Quality,
-    folder: Path,
+    directory: Path,
 ) -> Iterator[RelayControl]:
     """Connect two namespaces through a link of this quality; addresses are ADDRESS/LENGTH."""
     middle = bed.namespace("w")
@@ -27,7 +27,7 @@ def wire(
         bed.veth(end, middle, own, label=label)[1]
         for end, own, label in zip(ends, addresses, "xy", strict=True)
     ]
-    control = folder / "relay.sock"
+    control = directory / "relay.sock"
     bed.popen(
         middle,
         sys.executable,

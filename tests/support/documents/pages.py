@@ -9,14 +9,13 @@ ROOT = Path(__file__).resolve().parents[3]
 PAGES = (*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").rglob("*.md")))
 # Each guide starts with the machines as the previous one left them.
 GUIDES = (
-    "install",
-    "troubleshooting",
-    "peers",
-    "enrolment",
-    "backup",
-    "servers",
-    "tenants",
-    "provisioning",
+    "deploy/install",
+    "operate/troubleshooting",
+    "customers/hosts",
+    "operate/backup",
+    "operate/servers",
+    "customers/tenants",
+    "customers/provisioning",
 )
 WORKSTATION = "workstation"
 

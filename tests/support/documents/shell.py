@@ -21,10 +21,10 @@ PROGRAMS = Path(sys.executable).parent
 SUBSTITUTES = Path(__file__).with_name("bin")
 _OWN_FILES = """
 mount -t tmpfs tmpfs /mnt
-for folder in /etc /var/lib /var/backups; do
-  mkdir -p /mnt/upper/$folder /mnt/work/$folder
+for dir in /etc /var/lib /var/backups; do
+  mkdir -p /mnt/upper/$dir /mnt/work/$dir
   mount -t overlay overlay \
-    -o lowerdir=$folder,upperdir=/mnt/upper/$folder,workdir=/mnt/work/$folder $folder || exit
+    -o lowerdir=$dir,upperdir=/mnt/upper/$dir,workdir=/mnt/work/$dir $dir || exit
 done
 mount -t tmpfs tmpfs /run
 mkdir -p /run/systemd/system tmp
@@ -62,15 +62,15 @@ class Shell:
             left = until - time.monotonic()
             ready = select.select([output], [], [], max(0.0, left))[0]
             assert ready, f"no end in {deadline_s} s: {command}\n{text}"
-            piece = os.read(output.fileno(), 65536)
-            assert piece, f"the shell ended: {command}\n{text}"
-            text += piece.decode(errors="replace")
+            chunk = os.read(output.fileno(), 65536)
+            assert chunk, f"the shell ended: {command}\n{text}"
+            text += chunk.decode(errors="replace")
         return text
 
 
 @contextmanager
-def shell(folder: Path, netns: str | None = None) -> Iterator[Shell]:
-    """Open a shell in a folder; with ``netns``, on a host that is named like the folder."""
+def shell(directory: Path, netns: str | None = None) -> Iterator[Shell]:
+    """Open a shell in a directory; with ``netns``, on a host that is named like the directory."""
     host = ("ip", "netns", "exec", netns, "unshare", "--mount", "--uts") if netns else ()
     process = subprocess.Popen(
         (*host, "bash", "--noprofile", "--norc"),
@@ -79,7 +79,7 @@ def shell(folder: Path, netns: str | None = None) -> Iterator[Shell]:
         stderr=subprocess.STDOUT,
         env=os.environ
         | {"PATH": f"{SUBSTITUTES}:{PROGRAMS}:{os.environ['PATH']}", "no_proxy": "*"},
-        cwd=folder,
+        cwd=directory,
         start_new_session=True,
     )
     try:

@@ -1,4 +1,4 @@
-"""The machines as docs/wg-quick.md finds them: a map server, and a hub with two spokes."""
+"""The machines as docs/deploy/wg-quick.md finds them: a map server, and a hub with two spokes."""
 
 from support.documents.pages import Step
 

@@ -28,7 +28,7 @@ class ClusterLog(MemoryLog):
         return len(self.entries)
 
     async def submit(self, command: bytes, deadline_s: float = 1.5) -> Proposal:
-        """Apply here and on the followers."""
+        """Apply a command on this leader and on the fake followers."""
         proposal = await super().submit(command, deadline_s)
         for name in self.followers:
             self.hear(name, self.index)
@@ -57,12 +57,12 @@ class ClusterLog(MemoryLog):
         agents: int = 0,
         served: int | None = None,
     ) -> None:
-        """Receive another server's note. By default its responder serves the applied index."""
+        """Receive another server's status note; by default its responder is up to date."""
         seen = applied if served is None else served
         note = ServerNote(applied, fresh, agents, served=seen).encode()
         self.others[name] = MemberStatus(name, connected=True, note=note)
 
     def lose(self, name: str) -> None:
-        """Disconnect another server, keeping its last note."""
+        """Disconnect another server, keeping its last status note."""
         self.others[name] = replace(self.others[name], connected=False)
         self.followers.discard(name)

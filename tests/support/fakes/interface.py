@@ -61,14 +61,14 @@ class MemoryInterface:
         return self
 
     def begin(self, config: InterfaceConfig) -> Awaitable[None] | None:
-        """Apply a difference at once; if ``slow`` is set, return an awaitable that applies it."""
+        """Apply a configuration change at once, or with ``slow`` return an awaitable that does."""
         if self.slow:
             return self.configure(config)
         self._configure(config)
         return None
 
     async def configure(self, config: InterfaceConfig) -> None:
-        """Apply a difference."""
+        """Apply a configuration change."""
         self._configure(config)
 
     def _configure(self, config: InterfaceConfig) -> None:
@@ -79,7 +79,7 @@ class MemoryInterface:
             self._apply(change)
 
     async def read(self) -> InterfaceState:
-        """Return a snapshot, after ``read_s`` seconds."""
+        """Return a snapshot of the interface's state, after ``read_s`` seconds."""
         if self.refuses is not None:
             raise WireGuardError(self.name, self.refuses, "refused")
         self.reads += 1
@@ -95,7 +95,7 @@ class MemoryInterface:
         return StateDump(await self.read())
 
     async def close(self) -> None:
-        """Refuse everything from now on."""
+        """Close the interface, so that all further calls fail."""
         self.refuses = errno.EBADF
 
     def _apply(self, change: PeerConfig) -> None:

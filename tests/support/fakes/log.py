@@ -50,7 +50,7 @@ class MemoryLog:
         self.quorum = False
 
     async def submit(self, command: bytes, deadline_s: float = 1.5) -> Proposal:
-        """Stand in for the decider, with an entry for each command."""
+        """Commit a command as one log entry, in place of the real decider."""
         return await self._commit(partial(self.decide_now, command), deadline_s)
 
     async def propose(self, command: bytes, deadline_s: float = 1.5) -> Proposal:
@@ -116,7 +116,7 @@ class MemoryLog:
         self.note = note
 
     async def ask(self, name: str, request: bytes, deadline_s: float = 1.0) -> bytes | None:
-        """Call a server's handler in ``neighbours``. Without one, a connected server says b""."""
+        """Call another server's handler in ``neighbours``; one without a handler answers b""."""
         assert deadline_s > 0
         await asyncio.sleep(0)
         if answer := self.neighbours.get(name):

@@ -1,4 +1,4 @@
-"""Answers to probes, for the map servers of tests."""
+"""Answers to NAT probes, for the map servers of tests."""
 
 from wgmap.addresses import Endpoint
 from wgmap.protocol import nat_probe

@@ -4,7 +4,7 @@ import sys
 import time
 
 from wgmap.errors import ExitCode
-from wgmap_cluster import watchdog
+from wgmap_cluster.runtime import watchdog
 
 
 def main() -> None:

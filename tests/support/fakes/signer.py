@@ -1,4 +1,7 @@
-"""A holder of a private cluster key who answers searches: the cluster, or a removed server."""
+"""A fake that has a private cluster key and answers agents' searches for map servers.
+
+It stands for the cluster, or for a removed server.
+"""
 
 from collections.abc import Sequence
 from hashlib import sha256
@@ -9,7 +12,7 @@ from wgmap.protocol.joining import InvitedServer
 
 
 class Signer:
-    """Answers with its own chain of keys, and signs its list of servers with the last one."""
+    """Answers with its own chain of cluster keys, and signs its server list with the last key."""
 
     def __init__(self, number: int, secret: bytes, servers: Sequence[InvitedServer]) -> None:
         self.servers = servers
@@ -18,7 +21,7 @@ class Signer:
 
     @property
     def key(self) -> ClusterKey:
-        """The last key of its chain."""
+        """The newest cluster key of the chain."""
         return self.chain[-1].key
 
     def rotate(self, count: int, label: bytes = b"") -> None:

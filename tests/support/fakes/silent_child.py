@@ -5,7 +5,7 @@ import contextlib
 import sys
 import time
 
-from wgmap_cluster import watchdog
+from wgmap_cluster.runtime import watchdog
 
 
 async def _beat(seconds: float) -> None:

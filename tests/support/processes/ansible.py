@@ -97,16 +97,16 @@ class Done:
 
 @dataclass(frozen=True)
 class ControlHost:
-    """A directory that Ansible runs in."""
+    """Ansible's control node: the directory that Ansible runs in."""
 
     directory: Path
 
     def make(self) -> None:
         """Put the collection and its settings where Ansible looks for them."""
         shutil.copy(ANSIBLE_CONFIG, self.directory / "ansible.cfg")
-        folder = self.directory / "ansible_collections/wgmap"
-        folder.mkdir(parents=True)
-        (folder / "rollout").symlink_to(REPOSITORY / "deploy/ansible")
+        namespace = self.directory / "ansible_collections/wgmap"
+        namespace.mkdir(parents=True)
+        (namespace / "rollout").symlink_to(REPOSITORY / "deploy/ansible")
 
     def play(self, inventory: dict[str, Any], name: str, *arguments: str) -> Done:
         """Run a playbook of the collection."""

@@ -42,15 +42,15 @@ def _is_authoritative(client: Client) -> bool:
 
 
 @contextmanager
-def serving(folder: Path, role: Role = Role.ADMIN) -> Iterator[Api]:
+def serving(directory: Path, role: Role = Role.ADMIN) -> Iterator[Api]:
     """Run the server for the block, with a token of this role."""
-    files = tls.make(folder)
+    files = tls.make(directory)
     port = free_port()
-    server = Server(folder, replica="wgmap_cluster.replica", sections=files.admin_section(port))
+    server = Server(directory, replica="wgmap_cluster.replica", sections=files.admin_section(port))
     try:
         server.ready()  # This covers only the responder, not the admin API.
         wait_until(lambda: listens(port), "the admin API listens")
-        client = Client(folder / "admin.sock")
+        client = Client(directory / "admin.sock")
         wait_until(lambda: _is_authoritative(client), "the server leads")
         body = {"name": "tester", "role": role.name.lower()}
         token = client.change("POST", "/v1/tokens", body)["token"]

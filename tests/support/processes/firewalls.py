@@ -19,11 +19,11 @@ Shell: TypeAlias = Callable[[str], None]
 # $0 is ROOT. The script stands in for the packages' installation, and then holds the namespaces.
 _INSTALL = """
 mount -t tmpfs tmpfs /run
-for folder in etc usr; do
-    mkdir /run/$folder /run/$folder.work
-    cp -a "$0/$folder" /run
-    layers=lowerdir=/$folder,upperdir=/run/$folder,workdir=/run/$folder.work
-    mount -t overlay -o $layers none /$folder
+for directory in etc usr; do
+    mkdir /run/$directory /run/$directory.work
+    cp -a "$0/$directory" /run
+    layers=lowerdir=/$directory,upperdir=/run/$directory,workdir=/run/$directory.work
+    mount -t overlay -o $layers none /$directory
 done
 if [ -d "$0/lib/ufw" ]; then cp -a "$0/lib/ufw" /usr/lib; fi
 cp /usr/share/ufw/*.rules /usr/share/ufw/ufw.conf /etc/ufw

@@ -114,7 +114,7 @@ class Watching:
     def _tempting(
         self, servers: tuple[ServerEntry, ...], before: tuple[int, bytes]
     ) -> Iterator[None]:
-        """Send old and new registrations to cut-off servers, which must acknowledge none."""
+        """Send old and new registrations to partitioned servers, which must acknowledge none."""
         over = threading.Event()
 
         def tempt(voice: Voice) -> None:

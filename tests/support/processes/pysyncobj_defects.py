@@ -133,7 +133,7 @@ def separate(net: Net, servers: dict[str, Any], name: str) -> None:
 
 
 def p1() -> bool:
-    """Entries sent again truncate acknowledged ones."""
+    """Show defect P1: retransmitted entries truncate acknowledged ones."""
     net, servers = three()
     a = servers["A"]
     b = servers["B"]
@@ -150,7 +150,7 @@ def p1() -> bool:
 
 
 def p2() -> bool:
-    """A rejoining leader commits its own entries by a message without log matching."""
+    """Show defect P2: a rejoining leader commits its own entries without log matching."""
     net, servers = three(logCompactionMinEntries=10)
     a = servers["A"]
     b = servers["B"]
@@ -183,7 +183,7 @@ def p2() -> bool:
 
 
 def p3() -> bool:
-    """A snapshot that is newer than the journal's head clears the journal."""
+    """Show defect P3: a snapshot that is newer than the journal's head clears the journal."""
     net, servers = three()
     a = servers["A"]
     b = servers["B"]
@@ -202,7 +202,7 @@ def p3() -> bool:
 
 
 def p4() -> bool:
-    """A kill during compaction loses the log."""
+    """Show defect P4: a kill during compaction loses the log."""
     for milliseconds in (5, 10, 20, 30, 50):
         path = BASE / f"j{milliseconds}"
         ready = BASE / f"r{milliseconds}"
@@ -226,7 +226,7 @@ def p4() -> bool:
 
 
 def p5() -> bool:
-    """A restarted server takes another request's answer for its own."""
+    """Show defect P5: a restarted server takes another request's answer for its own."""
     net, servers = three()
     servers["B"].put("old", 1, callback=lambda *_: None)
     servers["B"].step()
@@ -241,7 +241,7 @@ def p5() -> bool:
 
 
 def p6() -> bool:
-    """An acknowledgement of an old term commits."""
+    """Show defect P6: an acknowledgement of an old term commits an entry."""
     net = Net()
     a = Server(net, "A", "ABCDE")
     a._SyncObj__setCurrentTerm(2, None)
@@ -258,7 +258,7 @@ def p6() -> bool:
 
 
 def p7() -> bool:
-    """A journal without a dump file loses everything at a restart."""
+    """Show defect P7: a journal without a dump file loses everything at a restart."""
     changes = {"fullDumpFile": None, "logCompactionMinEntries": 10}
     server = Server(Net(), "A", "A", **changes)
     server.elect()
@@ -274,7 +274,7 @@ def p7() -> bool:
 
 
 def p8() -> bool:
-    """A broken dump is ignored."""
+    """Show defect P8: a corrupt dump file is ignored."""
     server = Server(Net(), "A", "A", logCompactionMinEntries=10)
     server.elect()
     for number in range(40):
@@ -291,7 +291,7 @@ def p8() -> bool:
 
 
 def p9() -> bool:
-    """A callback never fires if a snapshot skips its index."""
+    """Show defect P9: a callback never fires if a snapshot skips its index."""
     net, servers = three(logCompactionMinEntries=10)
     a = servers["A"]
     b = servers["B"]
@@ -318,7 +318,7 @@ def p9() -> bool:
 
 
 def p10() -> bool:
-    """An exception in apply wedges the server."""
+    """Show defect P10: an exception in apply wedges the server."""
     server = Server(Net(), "A", "A")
     server.elect()
     for _ in range(3):
@@ -334,7 +334,7 @@ def p10() -> bool:
 
 
 def p11() -> bool:
-    """An entry near the batch size raises in the follower."""
+    """Show defect P11: an entry near the batch size raises in the follower."""
     for size in (65_400, 65_500, 131_030):
         net, servers = three()
         servers["A"].put("k", os.urandom(size))
@@ -348,7 +348,7 @@ def p11() -> bool:
 
 
 def p12() -> bool:
-    """An old leader catches up by only one entry for each heartbeat."""
+    """Show defect P12: an old leader catches up by only one entry for each heartbeat."""
     net, servers = three()
     a, b, c = (servers[name] for name in "ABC")
     separate(net, servers, "A")
@@ -374,7 +374,7 @@ def p12() -> bool:
 
 
 def p13() -> bool:
-    """A snapshot that comes a second time rolls the log back."""
+    """Show defect P13: a duplicate snapshot rolls the log back."""
     net, servers = three(logCompactionMinEntries=30)
     a = servers["A"]
     b = servers["B"]

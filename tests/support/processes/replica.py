@@ -9,7 +9,7 @@ from pathlib import Path
 
 from support.fakes.responder import Client
 from support.waiting import TIMEOUT_S, eventually
-from wgmap_cluster import founding
+from wgmap_cluster.setup import founding
 from wgmap_cluster.stream.messages import SOCKET_NAME
 
 CONFIG = """

@@ -15,10 +15,10 @@ from support.lab import execute
 from support.waiting import TIMEOUT_S, wait_until
 
 PROGRAMS = [
-    (root, root / folder / "systemd-resolved")
+    (root, root / subdirectory / "systemd-resolved")
     for root in (Path(sys.prefix, "resolved"), Path("/"))
-    for folder in ("lib/systemd", "usr/lib/systemd")
-    if (root / folder / "systemd-resolved").exists()
+    for subdirectory in ("lib/systemd", "usr/lib/systemd")
+    if (root / subdirectory / "systemd-resolved").exists()
 ]
 _BUS_CONFIG = """<busconfig>
     <listen>{address}</listen> <auth>EXTERNAL</auth>

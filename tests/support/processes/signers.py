@@ -17,7 +17,7 @@ from unittest import mock
 
 from wgmap.cli.api_client import Client
 from wgmap_cluster.cli.main import main
-from wgmap_cluster.cli.signing import decode
+from wgmap_cluster.cli.trust.signing import decode
 from wgmap_cluster.signing import directory
 
 
@@ -76,7 +76,7 @@ def _check_ledger() -> None:
 
 
 def _run(mode: str, *commands: str) -> None:
-    for module in ("peer_files", "renewal", "trust_settings"):  # once, instead of in each child
+    for module in ("peer_files", "trust.renewal", "trust.settings"):  # once, not in each child
         importlib.import_module(f"wgmap_cluster.cli.{module}")
     if mode == "together":
         for pid in list(map(_start, commands)):

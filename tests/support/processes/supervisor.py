@@ -13,7 +13,7 @@ from support.waiting import TIMEOUT_S, wait_until
 from wgmap.lisp.codec import decode
 from wgmap.lisp.messages import MapReply
 from wgmap_chaos.lab.removal import alive
-from wgmap_cluster import founding
+from wgmap_cluster.setup import founding
 
 ROLES = ("supervisor", "replica", "responder", "admin")
 PROGRAM = """
@@ -34,37 +34,37 @@ class Server:
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         control: str = "",
         prefix: Sequence[str] = (),
         replica: str = "support.fakes.replica",
         sections: str = "",
     ) -> None:
         """Start the server. Without a ``control`` section it listens on loopback, unprotected."""
-        self.state = folder / "state"
+        self.state = directory / "state"
         self.state.mkdir(mode=0o700, exist_ok=True)
         self.address = _free_address()
-        self.config = folder / "server.toml"
+        self.config = directory / "server.toml"
         listen = f'insecure_listen = "{self.address[0]}:{self.address[1]}"\n'
         self.config.write_text(
             f'[server]\nname = "ms1"\nstate_dir = "{self.state}"\nendpoints = ["192.0.2.1"]\n'
-            f'admin_socket = "{folder}/admin.sock"\n[control]\n{control or listen}'
+            f'admin_socket = "{directory}/admin.sock"\n[control]\n{control or listen}'
             f"{sections}"
         )
         founding.init(self.config, None, (), ())
         self.prefix = prefix
         self._replica = replica
-        self.log = (folder / "log").open("w+b")
+        self.log = (directory / "log").open("w+b")
         self.notify = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
-        self.notify.bind(str(folder / "notify"))
+        self.notify.bind(str(directory / "notify"))
         self.notify.settimeout(TIMEOUT_S)
         self.process = self.start()
 
     def start(self) -> subprocess.Popen[bytes]:
         """Start the supervisor, with a PYTHONPATH on which it finds the fake replicas."""
         root = Path(__file__).parents[3]
-        folders = (str(root / "tests"), str(root), os.environ.get("PYTHONPATH", ""))
-        path = os.pathsep.join(filter(None, folders))
+        directories = (str(root / "tests"), str(root), os.environ.get("PYTHONPATH", ""))
+        path = os.pathsep.join(filter(None, directories))
         environment = os.environ | {"PYTHONPATH": path, "NOTIFY_SOCKET": self.notify.getsockname()}
         command = [*self.prefix, sys.executable, "-c", PROGRAM, str(self.config), self._replica]
         return subprocess.Popen(command, env=environment, stdout=self.log, stderr=self.log)

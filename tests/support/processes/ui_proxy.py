@@ -76,9 +76,9 @@ def proxied(socket: Path, *options: str) -> Iterator[UiProxy]:
 
 
 @contextmanager
-def opened(folder: Path, *options: str) -> Iterator[UiProxy]:
+def opened(directory: Path, *options: str) -> Iterator[UiProxy]:
     """Run an in-memory cluster in another process, and ``wgmap ui`` in front of it."""
-    socket = folder / "served.sock"
+    socket = directory / "served.sock"
     tests = str(Path(__file__).parents[2])
     command = [sys.executable, "-c", SERVER, str(socket)]
     environment = {"PYTHONPATH": tests, "PATH": "/usr/bin:/bin"}

@@ -1,10 +1,11 @@
-"""An in-memory cluster behind a real admin socket and TLS. Its arguments are FOLDER and PEERS.
+"""An in-memory cluster behind a real admin socket and TLS. Arguments: DIRECTORY and PEERS.
 
 It prints its URL, and then answers each command of its standard input with one line. ``lose NAME``
 and ``hear NAME`` disconnect and reconnect a server, ``enrol NAME NUMBER`` enrols a peer,
 ``tag NAME TAG`` tags it, and ``tell AGENT SUBJECT STATE`` records a notification. ``tenants`` adds
 the tenants acme and globex, ``customers COUNT`` many empty ones, and
-``token ROLE TENANT`` prints a new token.
+``token ROLE TENANT`` prints a new token. ``drop NAME TENANT`` makes a peer come online and go
+offline, last seen three hours ago.
 """
 
 import asyncio
@@ -22,7 +23,7 @@ from support.builders.admin_cluster import Cluster
 from support.builders.tls_api import issue, opening
 from support.fakes.contacts import Responders
 from wgmap_cluster.admin.api.history import SAMPLE_S, Sample
-from wgmap_cluster.state.commands import Reading, RecordUsage, Revoke
+from wgmap_cluster.state.commands import Reading, RecordUsage, Revoke, SetPresence
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import Locator, Mapping, Peer, Presence, Registration, Role, Traffic
 from wgmap_cluster.state.state import State
@@ -82,11 +83,21 @@ def past(minutes: int = 60) -> list[Sample]:
 
 
 async def add_usage(cluster: Cluster, name: str) -> None:
-    """Give bytes to the default tenant, and to one of its devices."""
-    await cluster.apply(RecordUsage("ms1", (Reading(0, b"", Traffic(1536, 3 << 30)),)))
+    """Add traffic accounting bytes to the default tenant, and to one of its devices."""
+    traffic = Traffic(1536, 3 << 30, 1 << 20, 700, 512, 512, other_in=5 << 20, other_out=5 << 20)
+    await cluster.apply(RecordUsage("ms1", (Reading(0, b"", traffic),)))
     device = cluster.machine.state.peer(name)
     assert device is not None
     cluster.responders.device_usage[device.number] = DeviceUsage(device.spec.group, 7, 2048, 0.0)
+
+
+async def drop(cluster: Cluster, name: str, tenant: int) -> None:
+    """Let a peer come online, and go offline as last seen three hours ago."""
+    number = cluster.machine.state.names[tenant][name]
+    now_s = int(datetime.now(UTC).timestamp())
+    for is_online in (True, False):
+        presence = Presence(number, is_online, now_s - 3 * 3600)
+        await cluster.apply(SetPresence((presence,), wall_s=now_s))
 
 
 async def add_tenants(cluster: Cluster) -> None:
@@ -121,6 +132,8 @@ async def _obey(cluster: Cluster, line: str) -> str:  # noqa: C901  # a case for
             return await issue(cluster, f"{role}-{tenant}", Role[role.upper()], int(tenant))
         case ["usage", device]:
             await add_usage(cluster, device)
+        case ["drop", name, tenant]:
+            await drop(cluster, name, int(tenant))
         case ["lose", name]:
             cluster.log.lose(name)
         case ["hear", name]:
@@ -149,9 +162,9 @@ def talk(responders: Responders) -> None:
         responders.tell(other, peer, age_s, "timed_out" if number == 20 else "acknowledged")
 
 
-async def run(folder: Path, count: int) -> None:
+async def run(directory: Path, count: int) -> None:
     """Serve until the standard input ends."""
-    async with opening(folder) as opened:
+    async with opening(directory) as opened:
         cluster = opened.cluster
         cluster.api.history._samples.extend(past())
         for number, name in enumerate(BY_HAND, 1):
@@ -164,7 +177,7 @@ async def run(folder: Path, count: int) -> None:
         for number in state.peer_mappings:
             state.put(Presence(number, online=True, seen_s=SEEN_S))
         fill(state, count)
-        cluster.api.fleet._start_again(state)  # No command has told the index of these rows.
+        cluster.api.fleet._rebuild(state)  # No command has told the index of these rows.
         await cluster.api.fleet.settle()
         talk(cluster.responders)
         cluster.log.hear("ms2", cluster.log.index, agents=4)

@@ -178,7 +178,7 @@ class Host:
 
 
 class Siege:
-    """A server, two agents and the hostile peer."""
+    """The attack scenario: a map server, two agents and the hostile peer."""
 
     def __init__(self, data: bytes) -> None:
         self.choices = Choices(data)

@@ -55,7 +55,7 @@ class ModelPeer:
 
 @dataclass(frozen=True)
 class ModelPolicy:
-    """Rules, each with the lists of the file."""
+    """A policy for the reference model: its rules, each with the lists of the policy file."""
 
     rules: list[dict[str, list[str]]]
 

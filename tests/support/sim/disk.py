@@ -36,10 +36,10 @@ class _SimFile(OutFile):
         self._check()
         self._disk.operate()
         if self._disk.fail_writes_after is not None:
-            room = max(self._disk.fail_writes_after - self._disk.written, 0)
-            self._inode.data += data[:room]
+            free_bytes = max(self._disk.fail_writes_after - self._disk.written, 0)
+            self._inode.data += data[:free_bytes]
             self._disk.written += len(data)
-            if len(data) > room:
+            if len(data) > free_bytes:
                 raise LogError(f"{self._path}: cannot write: No space left on device")
         else:
             self._inode.data += data
@@ -59,7 +59,7 @@ class _SimFile(OutFile):
 
 
 class SimDisk(Disk):
-    """Renames are durable, as replace() promises. ``block`` lets the time of a sync pass."""
+    """A simulated disk. Renames are durable, and ``block`` simulates the time of an fsync."""
 
     def __init__(self, block: Callable[[float], None] = lambda _: None) -> None:
         self.block = block

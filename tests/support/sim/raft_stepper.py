@@ -22,7 +22,7 @@ from wgmap_cluster.log.voters import Member
 
 
 class RecordingMachine:
-    """Keeps (index, command); a command b"raise" raises."""
+    """A state machine that records each (index, command), and raises on the command b"raise"."""
 
     def __init__(self) -> None:
         self.rows: list[tuple[int, bytes]] = []
@@ -36,8 +36,8 @@ class RecordingMachine:
     def snapshot(self) -> Iterable[bytes]:
         return [msgpack.packb(row) for row in self.rows]
 
-    def load(self, pieces: Iterator[bytes]) -> Callable[[], None]:
-        rows = [tuple(msgpack.unpackb(piece)) for piece in pieces]
+    def load(self, chunks: Iterator[bytes]) -> Callable[[], None]:
+        rows = [tuple(msgpack.unpackb(chunk)) for chunk in chunks]
 
         def install() -> None:
             self.rows = rows
@@ -73,7 +73,7 @@ class RigTransport(Transport):
 
 
 def at_once(work: Callable[[], None]) -> Future[None]:
-    """Run background work at once."""
+    """Run a background job synchronously."""
     ended: Future[None] = Future()
     try:
         work()
@@ -85,7 +85,7 @@ def at_once(work: Callable[[], None]) -> Future[None]:
 
 
 class Rig:
-    """Servers named by the letters of ``names``; all connected, time stands still."""
+    """A Raft test cluster with a manual clock, and a server for each letter of ``names``."""
 
     def __init__(self, names: str = "abc", settings: Settings | None = None) -> None:
         self.time = 100.0
@@ -188,7 +188,7 @@ class Rig:
                             self.deliver(sender, receiver)
 
     def run_far(self, seconds: float, far: str, one_way_s: float) -> None:
-        """Let time pass with one server that far away from all others."""
+        """Advance time with an extra one-way delay between one server and all others."""
         flying: list[tuple[float, str, str, bytes]] = []
         end = self.time + seconds
         while self.time < end:
@@ -216,7 +216,7 @@ class Rig:
         return node
 
     def propose(self, name: str, command: bytes, deadline_s: float = 1.5) -> list[Proposal]:
-        """Propose; the list gets the outcome. The server does not tick by itself."""
+        """Propose a command; the returned list gets the outcome. The server does not tick."""
         result: list[Proposal] = []
         self.nodes[name].proposals.add(
             COMMAND_ENTRY + command, self.time + deadline_s, result.append
@@ -224,7 +224,7 @@ class Rig:
         return result
 
     def read(self, name: str, deadline_s: float = 1.0) -> list[int | None]:
-        """Ask for a read barrier; the list gets the answer."""
+        """Request a read barrier; the returned list gets the answer."""
         result: list[int | None] = []
         self.nodes[name].reads.add(self.time + deadline_s, result.append)
         return result

@@ -53,7 +53,7 @@ def with_proofs(datagram: bytes, *proofs: Proof) -> bytes:
 
 
 class Registering:
-    """Applies proposals at once, or collects them in ``held`` if that is a list."""
+    """A responder under test. Its proposals commit at once, or collect in ``held`` if a list."""
 
     def __init__(self, driver: Driver | None = None, now: float = 1000.0) -> None:
         self.driver = driver or Driver()
@@ -71,7 +71,7 @@ class Registering:
     def copy(self) -> None:
         """Feed a snapshot of all rows to the service."""
         machine = self.driver.machine
-        rows = tuple(row for piece in machine.state.walk(RESPONDER_TABLES, 1000) for row in piece)
+        rows = tuple(row for chunk in machine.state.walk(RESPONDER_TABLES, 1000) for row in chunk)
         self.index = machine.index
         self.service.on_replica_message(Frame(self.index, rows, begins=True), self.now)
         self.service.on_replica_message(Frame(self.index, ends=True), self.now)
@@ -106,7 +106,7 @@ class Registering:
         return self.follow()
 
     def end(self, asked: Propose) -> list[Send]:
-        """Commit a command."""
+        """Commit a command to the state machine."""
         result = self.driver.apply(asked.command)
         refused = result.reason if isinstance(result, Refused) else None
         sent = self.follow()
@@ -136,7 +136,7 @@ class Registering:
         return sent
 
     def prove(self, endpoint: Endpoint = HOME, source: Source = A1) -> Proof:
-        """Return the proof that a peer gets for a probe from an endpoint."""
+        """Return the cookie that a peer gets for a NAT probe from an endpoint."""
         salt = bytes(nat_probe.SALT_BYTES)
         nonce = nat_probe.peer_nonce(ipaddress.ip_address(source[0]).packed, salt)
         return Proof(endpoint, salt, self.cookies.issue(nonce, endpoint, self.now))

@@ -50,11 +50,11 @@ def test_udp_is_echoed_without_wireguards_padding() -> None:
 
 
 @pytest.mark.parametrize("data", [b"", bytes(40), b"\x45" + bytes(39), b"\x60" + bytes(60)])
-def test_nothing_else_is_echoed(data: bytes) -> None:
+def test_only_ipv4_udp_packets_are_echoed(data: bytes) -> None:
     assert echo(data) is None
 
 
-def test_members_have_their_own_keys_and_addresses() -> None:
+def test_simulated_clients_have_reproducible_keys_and_unique_addresses() -> None:
     assert Member(7).control_key.public == Member(7).control_key.public
     assert Member(7).control_key.public != Member(7).data_key.public
     assert len({address for number in range(300) for address in Member(number).underlay}) == 600
@@ -118,7 +118,9 @@ def test_an_mtu_probe_is_answered_with_its_size() -> None:
 
 
 @pytest.mark.parametrize("is_initiator", [False, True])
-def test_a_reset_is_agreed_and_the_lower_key_initiates_once(is_initiator: bool) -> None:
+def test_after_a_handshake_reset_only_the_side_with_the_lower_key_initiates(
+    is_initiator: bool,
+) -> None:
     port = Port()
     keys = (PrivateKey.generate() for _ in range(10_000))
     key = next(key for key in keys if (MEMBER.data_key.public < key.public) == is_initiator)

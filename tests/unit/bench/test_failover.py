@@ -1,4 +1,4 @@
-"""The definition of a pause in the failover benchmark."""
+"""How the failover benchmark measures a pause in service: the longest time without an answer."""
 
 from bench.failover import longest_pause_s
 

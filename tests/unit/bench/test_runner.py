@@ -86,17 +86,19 @@ def test_publishing_replaces_only_the_measured_cases(invoke: Invoke) -> None:
 
 
 @pytest.mark.parametrize("options", [("--case", "other"), ("--short", "--publish")])
-def test_wrong_options_are_refused(invoke: Invoke, options: tuple[str, ...]) -> None:
+def test_invalid_options_exit_with_code_2(invoke: Invoke, options: tuple[str, ...]) -> None:
     assert invoke(*options).exit_code == 2
 
 
 @pytest.mark.parametrize(("value", "baseline", "met"), [(0, 0, 1), (1, 0, 0), (LOST, LOST, 0)])
-def test_no_target_is_met_by_losses(value: float, baseline: float, met: int) -> None:
+def test_lost_samples_never_meet_a_benchmark_target(
+    value: float, baseline: float, met: int
+) -> None:
     series = {("ours", "lost"): [value], ("baseline", "lost"): [baseline]}
     assert Target("ours", "baseline", "lost", 2).is_met(series) == met
 
 
-def test_quantiles_are_measured_values() -> None:
+def test_a_quantile_is_a_measured_value_and_is_not_interpolated() -> None:
     values = [3.0, 1.0, 2.0, 4.0]
     assert [samples.quantile(values, part) for part in (0.0, 0.5, 0.51, 1.0)] == [1, 2, 3, 4]
 
@@ -108,7 +110,9 @@ def test_published_results_belong_to_existing_cases() -> None:
         assert published <= set(cli.load(name).cases), name
 
 
-def test_all_goes_on_after_a_failure_and_names_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_running_all_benchmarks_continues_after_a_failure_and_lists_the_failed_ones(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     commands = []
 
     def run(command: list[str], **_options: object) -> subprocess.CompletedProcess[str]:

@@ -1,4 +1,4 @@
-"""The safety of rights: closed ports and revoked peers."""
+"""The safety checkers of access control: closed ports and revoked peers."""
 
 from collections.abc import Callable
 
@@ -34,13 +34,15 @@ def check(*parts: Record | list[Record], fault: Effect = NO_QUORUM) -> Result:
 
 
 @pytest.mark.parametrize("outcome", [Outcome.OK, Outcome.UNKNOWN])
-def test_a_port_that_closes_late_and_stays_closed_until_an_opening_holds(outcome: Outcome) -> None:
+def test_a_port_that_closes_late_but_stays_closed_until_reopened_is_no_violation(
+    outcome: Outcome,
+) -> None:
     result = check(CLOSED, call(Op.OPEN, 120, outcome), WITNESS, port(during(70, 120)))
     assert result.held
     assert result.checked == 49
 
 
-def test_no_fault_excuses_a_port_that_was_never_allowed() -> None:
+def test_a_packet_to_a_never_allowed_port_is_a_violation_under_any_fault() -> None:
     (text,) = check(WITNESS, port(lambda at: at != 120.5, FlowRole.FORBIDDEN)).broken
     assert text == "a1>a2 port (never allowed): 1 arrived, the first sent at 120.500"
 
@@ -55,29 +57,31 @@ def test_no_fault_excuses_a_port_that_was_never_allowed() -> None:
     ],
     ids=["an outage", "a reboot", "the sender's old disk", "its own old disk"],
 )
-def test_a_port_that_was_seen_closed_stays_closed(fault: Effect, is_broken: bool) -> None:
+def test_a_packet_through_a_port_that_was_seen_closed_is_a_violation(
+    fault: Effect, is_broken: bool
+) -> None:
     leaking = port(lambda at: at > 12 and at != 102.5)
     result = check(call(Op.OPEN, 5), CLOSED, WITNESS, leaking, fault=fault)
     assert bool(result.broken) is is_broken
     assert check(CLOSED, WITNESS, port(lambda at: at > 12 and at != 120.5), fault=fault).broken
 
 
-def test_a_broken_path_does_not_pass_for_a_closed_port() -> None:
+def test_a_broken_path_is_not_mistaken_for_a_closed_port() -> None:
     silence = during(12, 30)
     assert check(CLOSED, flow("a1>a2", silence), port(silence)).word == "not judged"
     assert check(CLOSED, WITNESS, port(silence)).broken
 
 
 @pytest.mark.parametrize("outcome", [Outcome.UNKNOWN, Outcome.FAIL])
-def test_only_an_acknowledged_closing_counts(outcome: Outcome) -> None:
+def test_an_unacknowledged_port_closing_is_not_judged(outcome: Outcome) -> None:
     assert check(call(Op.CLOSE, 10, outcome), WITNESS, port(during(12, 30))).word == "not judged"
 
 
-def test_a_packet_may_wait_in_a_queue_across_an_opening() -> None:
+def test_a_packet_that_is_queued_until_the_port_reopens_is_no_violation() -> None:
     assert check(CLOSED, call(Op.OPEN, 32), WITNESS, port(during(12, 30), transit_s=3)).held
 
 
-def test_silence_proves_nothing_on_a_path_where_no_allowed_packet_arrived() -> None:
+def test_a_forbidden_port_is_not_judged_if_no_allowed_packet_arrived_on_its_path() -> None:
     silent = port(lambda _: True, FlowRole.FORBIDDEN)
     assert check(WITNESS, silent).held
     assert check(flow("a1>a2", lambda _: True), silent).word == "not judged"
@@ -93,12 +97,16 @@ def test_silence_proves_nothing_on_a_path_where_no_allowed_packet_arrived() -> N
     ],
     ids=["dropped", "taken back", "back from a reset before the news", "never installed"],
 )
-def test_a_revoked_peer_stays_dropped(held_at: set[float], informed_at: float, word: str) -> None:
+def test_a_revoked_peer_that_returns_to_an_agents_interface_is_a_violation(
+    held_at: set[float], informed_at: float, word: str
+) -> None:
     device = dumps(held_at.__contains__, informed_at=informed_at)
     assert hostile.check(history(revoked_peer(20), device)).word == word
 
 
 @pytest.mark.parametrize(("count", "found"), [(128, ()), (129, ("a1 held 129 prefixes of x0",))])
-def test_an_agent_holds_no_more_prefixes_than_servers_name(count: int, found: tuple[str]) -> None:
+def test_too_many_prefixes_of_one_peer_at_an_agent_are_a_violation(
+    count: int, found: tuple[str]
+) -> None:
     dump = DeviceDump(agent="a1", at=1, ended=1, last_revocation=0, prefixes={"x0": count})
     assert hostile.check(history(dump)).broken == found

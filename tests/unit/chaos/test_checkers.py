@@ -80,7 +80,7 @@ def final(server: str, number: int, *, revoked: bool = False, digest: str = "d")
 # ------------------------------------------------------------------------------ linearizability
 
 
-def test_registers_in_the_order_of_their_numbers() -> None:
+def test_registrations_in_the_order_of_their_numbers_are_linearizable() -> None:
     history = told(
         register(2, 1.0),
         register(1, 2.0, result=2),
@@ -106,13 +106,15 @@ def test_registers_in_the_order_of_their_numbers() -> None:
         (register(1, 0.5), operated(Op.REVOKE, "l1", 1.0), shown(1, 2.0, Op.REFRESH)),
     ],
 )
-def test_what_no_order_explains(wrong: tuple[Call, ...]) -> None:
+def test_a_non_linearizable_history_is_a_violation_that_names_the_eid(
+    wrong: tuple[Call, ...],
+) -> None:
     result = mapping.check(told(*wrong))
     assert result.word == "BROKEN"
     assert EID in result.broken[0]
 
 
-def test_a_registration_that_was_sent_twice_may_be_answered_with_a_later_one() -> None:
+def test_a_retransmitted_registration_may_be_answered_with_a_later_registration() -> None:
     """A refresh saw the first copy; the second arrived when the later registration was in force."""
     first = register(1, 0.0, took=3.0, result=2)
     later = register(2, 1.5, took=1.0)
@@ -121,7 +123,7 @@ def test_a_registration_that_was_sent_twice_may_be_answered_with_a_later_one() -
     assert not mapping.check(told(first, seen)).held  # the answer was never registered
 
 
-def test_no_checker_holds_where_nothing_was_done() -> None:
+def test_every_checker_reports_not_judged_for_an_empty_history() -> None:
     run = RUN.model_copy(update={"minimums": dict.fromkeys(checkers.NAMES, 1)})
     words = {result.checker: result.word for result in checkers.check(told(run=run))}
     assert words == dict.fromkeys((*checkers.NAMES, "completion"), "not judged")
@@ -130,7 +132,7 @@ def test_no_checker_holds_where_nothing_was_done() -> None:
 # ----------------------------------------------------------------------------------- durability
 
 
-def test_all_that_was_acknowledged_is_there() -> None:
+def test_durability_holds_if_the_final_state_has_every_acknowledged_write() -> None:
     history = told(
         operated(Op.ENROL, "l1", 0.1),
         register(1, 1.0),
@@ -150,7 +152,7 @@ def test_all_that_was_acknowledged_is_there() -> None:
         (operated(Op.REVOKE, "l2", 1.0), "l2, revoked at 1.500, is not revoked"),
     ],
 )
-def test_what_was_acknowledged_and_is_missing(call: Call, text: str) -> None:
+def test_a_missing_acknowledged_write_violates_durability(call: Call, text: str) -> None:
     result = durability.check(told(register(2, 0.1), call, final("ms3", 2)))
     assert len(result.broken) == 1
     assert text in result.broken[0]
@@ -175,7 +177,7 @@ def test_a_write_that_was_reported_as_not_applied_must_be_absent() -> None:
         ("ms2", 6, "b", "not judged"),
     ],
 )
-def test_digests_at_one_index_must_be_equal(
+def test_state_digests_at_the_same_log_index_must_be_equal(
     server: str, index: int, digest: str, verdict: str
 ) -> None:
     first = Digest(server="ms1", at=1, index=5, digest="a")
@@ -183,12 +185,12 @@ def test_digests_at_one_index_must_be_equal(
     assert agreement.check(told(first, second)).word == verdict
 
 
-def test_responders_give_the_same_answers_in_the_end() -> None:
+def test_different_final_answers_of_two_servers_violate_agreement() -> None:
     assert agreement.check(told(final("ms1", 1), final("ms2", 1))).held
     assert agreement.check(told(final("ms1", 1), final("ms2", 2))).broken
 
 
-def test_what_nobody_registered() -> None:
+def test_a_final_mapping_that_was_never_registered_is_a_violation() -> None:
     (text,) = durability.check(told(register(2, 0.1), final("ms3", 3))).broken
     assert "3, which nobody registered" in text
 
@@ -207,7 +209,7 @@ def test_a_revoked_key_may_be_shown_non_authoritatively() -> None:
     assert revocation.check(history).held
 
 
-def test_a_revoked_key_authoritatively_and_a_registration_of_its_peer() -> None:
+def test_an_authoritative_answer_or_a_registration_for_a_revoked_peer_is_a_violation() -> None:
     history = told(register(1, 0.0), operated(Op.REVOKE, "l1", 1.0), shown(1, 1.6))
     history.add(register(2, 1.7))
     served = revocation.check(history).broken
@@ -242,31 +244,35 @@ def test_no_client_sees_a_key_of_another_tenant(calls: tuple[Call, ...], word: s
     ],
     ids=["served", "silenced early", "only turned away", "a broken handler"],
 )
-def test_an_attack_must_reach_its_work_and_break_no_handler(volley: Volley, word: str) -> None:
+def test_an_attack_counts_only_if_served_and_a_status_500_is_a_violation(
+    volley: Volley, word: str
+) -> None:
     assert hostile_tenant.check(told(rounds(), volley)).word == word
 
 
 # ------------------------------------------------------------------------------------ staleness
 
 
-def test_an_answer_within_the_bound() -> None:
+def test_an_outdated_answer_within_the_staleness_bound_is_no_violation() -> None:
     assert staleness.check(told(register(1, 0.0), register(2, 2.0), shown(1, 3.0))).held
     old = told(register(1, 0.0), register(2, 2.0), shown(1, 3.2, authoritative=False))
     assert not staleness.check(old).broken
 
 
-def test_an_answer_beyond_the_bound_and_a_stale_refresh() -> None:
+def test_an_answer_beyond_the_staleness_bound_and_a_stale_refresh_are_violations() -> None:
     history = told(register(1, 0.0), register(2, 2.0), shown(1, 3.2), shown(1, 2.2, Op.REFRESH))
     assert len(staleness.check(history).broken) == 2
 
 
-def test_answers_after_a_revocation_are_left_to_another_checker() -> None:
+def test_the_staleness_checker_ignores_answers_after_a_revocation() -> None:
     history = told(register(1, 0.0), shown(1, 0.5), operated(Op.REVOKE, "l1", 1.0), shown(0, 9.0))
     assert staleness.check(history).held
 
 
 @pytest.mark.parametrize(("at", "word"), [(101.5, "held"), (102.5, "BROKEN"), (151, "held")])
-def test_a_server_that_is_cut_off_loses_its_lease(at: float, word: str) -> None:
+def test_a_partitioned_server_may_answer_authoritatively_only_until_its_lease_expires(
+    at: float, word: str
+) -> None:
     cut = rounds(Effect(("ms2",), minority=("ms2",)))
     assert staleness.check(told(cut, register(1, 0.0), shown(1, at))).word == word
 
@@ -288,7 +294,7 @@ def sample(at: float, rss_mb: float = 50.0, fds: int = 20) -> Sample:
         ("ms1", "replica", 202, "BROKEN"),
     ],
 )
-def test_only_a_fault_of_the_same_round_may_end_a_process(
+def test_a_process_exit_is_a_violation_unless_a_fault_of_the_same_round_declares_it(
     host: str, role: str, at: float, word: str
 ) -> None:
     played = rounds(Effect(("ms1",), ("replica", "wireguard")), ())
@@ -296,7 +302,7 @@ def test_only_a_fault_of_the_same_round_may_end_a_process(
     assert health.check(told(played, sample(1.0), ended)).word == word
 
 
-def test_a_traceback_and_what_grows() -> None:
+def test_tracebacks_and_leaks_of_memory_or_file_descriptors_are_violations() -> None:
     history = told(*(sample(at, 50.0 + at, 20 + at) for at in range(130)))
     history.add(Logged(host="ms1", text="Traceback (most recent call last)"))
     logged, memory, descriptors = health.check(history).broken
@@ -317,7 +323,7 @@ def test_the_buffers_of_wireguard_go_are_no_leak() -> None:
 # ----------------------------------------------------------------------------------- the file
 
 
-def test_a_line_that_is_wrong_is_named(tmp_path: Path) -> None:
+def test_an_invalid_history_file_is_reported_with_its_line_number(tmp_path: Path) -> None:
     path = tmp_path / file.NAME
     path.write_text(RUN.model_dump_json() + '\n{"kind": "call", "typo": 1}\n')
     with pytest.raises(ConfigError, match="line 2"):

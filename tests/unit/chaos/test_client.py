@@ -15,13 +15,13 @@ def client() -> LispClient:
 
 
 @pytest.mark.parametrize("number", [1, 3, MAX_NUMBER])
-def test_a_notify_with_a_registration_s_number_answers_it(number: int) -> None:
+def test_a_map_notify_with_a_registrations_nonce_is_its_acknowledgement(number: int) -> None:
     assert client().receive(encode(MapNotify(number, ()))) == MapNotify(number, ())
 
 
 # This nonce of a real push was once mistaken for that of a registration.
 @pytest.mark.parametrize("nonce", [223764209203838, MAX_NUMBER + 1, (1 << 64) - 1])
-def test_any_other_nonce_is_a_notification(nonce: int) -> None:
+def test_a_map_notify_with_any_other_nonce_is_an_unsolicited_notification(nonce: int) -> None:
     assert isinstance(client().receive(encode(MapNotify(nonce, ()))), Notification)
 
 

@@ -24,14 +24,14 @@ TRACE = """\
 """
 
 
-def test_what_was_written_after_the_last_sync_is_counted() -> None:
+def test_bytes_written_after_the_last_fsync_count_as_unsynced() -> None:
     assert unsynced(TRACE) == 7
     assert unsynced("") == 0
     assert unsynced(TRACE.partition("101 <... fdatasync")[0]) == 340
 
 
 @pytest.mark.skipif(shutil.which("strace") is None, reason="strace is not installed")
-async def test_a_trace_ends_though_strace_does_not(
+async def test_tracing_ends_even_if_strace_hangs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A stopped strace ignores the request to exit, like an strace that is blocked forever."""

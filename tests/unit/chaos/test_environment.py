@@ -14,7 +14,7 @@ from wgmap_chaos.lab import environment, topology
 from wgmap_cluster.state.peers import first_revision
 
 
-def test_what_is_added_stays_until_it_is_changed(tmp_path: Path) -> None:
+def test_a_hosts_added_environment_variables_persist_until_overwritten(tmp_path: Path) -> None:
     paths = topology.paths(tmp_path)
     (tmp_path / "config").mkdir()
     assert environment.of(paths, "ms1") == dict(os.environ)
@@ -38,7 +38,7 @@ def runs(release: Path | None) -> list[str]:
     return done.stdout.split()
 
 
-def test_the_other_release_says_that_it_is_another(tmp_path: Path) -> None:
+def test_the_upgrade_release_reports_a_different_version(tmp_path: Path) -> None:
     other = releases.make_other(tmp_path / "other")
     version, server = runs(other)
     assert version == releases.OTHER
@@ -48,14 +48,14 @@ def test_the_other_release_says_that_it_is_another(tmp_path: Path) -> None:
     assert not server.startswith(str(other))
 
 
-def test_the_other_release_decides_differently(tmp_path: Path) -> None:
+def test_the_upgrade_release_computes_a_different_first_revision_for_a_peer(tmp_path: Path) -> None:
     other = releases.environment(releases.make_other(tmp_path / "other"))
     program = "from wgmap_cluster.state.peers import first_revision; print(first_revision(b'c', 1))"
     printed = subprocess.check_output([sys.executable, "-c", program], env={**os.environ, **other})
     assert int(printed) != first_revision(b"c", 1)
 
 
-def test_a_commit_as_the_other_release(tmp_path: Path) -> None:
+def test_the_upgrade_release_can_be_built_from_a_git_commit(tmp_path: Path) -> None:
     if not (Path(releases.__file__).parents[3] / ".git").exists():
         pytest.skip("no checkout")
     other = releases.make_other(tmp_path / "other", "HEAD")

@@ -25,7 +25,9 @@ def line(number: int, ms: float = 1.5) -> str:
         ([], None),
     ],
 )
-def test_what_was_overtaken_is_not_lost(numbers: list[int], reply: FirstReply | None) -> None:
+def test_a_reordered_ping_reply_does_not_count_as_lost(
+    numbers: list[int], reply: FirstReply | None
+) -> None:
     assert parse_replies([HEAD, *map(line, numbers)]) == reply
 
 
@@ -34,7 +36,7 @@ def test_a_packet_at_the_end_of_a_burst_is_not_lost() -> None:
     assert parse_replies(burst) == FirstReply(1000.0, overtaken=1)
 
 
-def test_it_reads_no_further_than_it_must() -> None:
+def test_the_parser_stops_reading_ping_output_once_the_result_is_known() -> None:
     def lines(*numbers: int) -> Iterator[str]:
         yield HEAD
         yield from map(line, numbers)

@@ -11,7 +11,7 @@ def history(*answered: Answered, acknowledged: tuple[Acknowledged, ...] = ()) ->
     return History([first, second, *acknowledged], list(answered))
 
 
-def test_a_good_history_is_good() -> None:
+def test_a_history_with_fresh_answers_has_no_violation() -> None:
     good = history(
         Answered(1, "ms2", 20.5, 20.6, authoritative=True),  # within the bound
         Answered(2, "ms2", 20.7, 20.8, authoritative=True),
@@ -25,18 +25,18 @@ def test_a_good_history_is_good() -> None:
     assert good.counts()["answers of servers that were cut off"] == 1
 
 
-def test_a_sure_answer_that_is_older_than_the_bound() -> None:
+def test_an_authoritative_answer_older_than_the_staleness_bound_is_a_violation() -> None:
     bad = history(Answered(1, "ms2", 21.1, 21.2, authoritative=True))
     assert bad.broken(S) == ["an answer of ms2 at 21.100: 1, not 2"]
     assert bad.broken(1.2) == []
 
 
-def test_a_refresh_that_misses_what_was_acknowledged_just_before() -> None:
+def test_a_refresh_that_misses_an_acknowledged_registration_is_a_violation() -> None:
     bad = history(Answered(1, "ms2", 20.001, 20.1, authoritative=True, refresh=True))
     assert bad.broken(S) == ["a refresh of ms2 at 20.001: 1, not 2"]
 
 
-def test_a_server_that_goes_back() -> None:
+def test_a_server_that_returns_to_an_older_registration_is_a_violation() -> None:
     bad = history(
         Answered(2, "ms2", 20.0, 20.1, authoritative=True),
         Answered(1, "ms2", 20.2, 20.3, authoritative=False),
@@ -45,7 +45,7 @@ def test_a_server_that_goes_back() -> None:
     assert bad.broken(S) == ["ms2 went back to 1 at 20.200"]
 
 
-def test_a_server_that_says_something_while_it_is_cut_off() -> None:
+def test_an_authoritative_answer_from_a_server_without_quorum_is_a_violation() -> None:
     cut = Cut(frozenset({"ms3"}), 30.0, 40.0)
     late = Acknowledged(2, "ms3", 31.2, 31.3)
     bad = history(Answered(2, "ms3", 31.1, 31.2, authoritative=True), acknowledged=(late,))

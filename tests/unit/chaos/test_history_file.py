@@ -23,7 +23,7 @@ def eager_switches() -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("eager_switches")
-def test_what_threads_write_at_once_is_read_back_whole(tmp_path: Path) -> None:
+def test_records_written_by_concurrent_threads_are_read_back_intact(tmp_path: Path) -> None:
     path = tmp_path / file.NAME
     with file.Recorder(path) as recorder, ThreadPoolExecutor(THREADS) as threads:
 

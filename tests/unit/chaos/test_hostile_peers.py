@@ -15,7 +15,9 @@ from wgmap_chaos.workloads.background import Pace
 from wgmap_chaos.workloads.hostile import HostilePeers
 
 
-async def test_a_stop_ends_an_attack_at_its_next_datagram(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stopping_the_workload_ends_an_attack_before_its_next_datagram(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     peers = HostilePeers(MagicMock(), "", Pace(), 1, lambda _: None)
     for step in ("_change", "_get_first_session", "_connect", "_record_revocation"):
         monkeypatch.setattr(peers, step, AsyncMock())
@@ -33,7 +35,7 @@ async def test_a_stop_ends_an_attack_at_its_next_datagram(monkeypatch: pytest.Mo
     assert sent == [b"attack"]
 
 
-def test_a_smaller_churn_leaves_the_largest_registration() -> None:
+def test_fewer_churn_prefixes_do_not_shrink_the_largest_registration_attack() -> None:
     subnets = (ip_network("10.66.0.0/24"),)
     knowledge = Knowledge(
         "x0", IPv6Address("fd00::1"), ip_address("192.0.2.1"), subnets, (), (), ()

@@ -43,7 +43,9 @@ def sent_by(*ways: Way) -> list[bytes]:
     return [attack.build(ENDS) for attack in messages.ATTACKS if attack.way in ways]
 
 
-async def test_every_route_is_attacked(routes: dict[str, Route]) -> None:
+async def test_the_hostile_tenant_has_an_attack_for_every_api_route(
+    routes: dict[str, Route],
+) -> None:
     assert {attack.route for attack in requests.ATTACKS} == set(routes)
 
 
@@ -55,13 +57,15 @@ async def test_a_route_that_is_open_to_tenants_has_an_attack_of_its_own(
         assert is_open == (name not in requests.CLOSED_ROUTES), name
 
 
-def test_every_path_fits_its_route() -> None:
+def test_the_url_path_of_every_attack_matches_its_api_route() -> None:
     for attack in requests.ATTACKS:
         pattern = re.sub(r"\{.*?\}", "[^/]+", attack.route.split()[1])
         assert re.fullmatch(pattern, attack.target.partition("?")[0]), attack.name
 
 
-async def test_every_body_reaches_its_handler(routes: dict[str, Route]) -> None:
+async def test_the_request_body_of_every_attack_is_well_formed_and_reaches_its_handler(
+    routes: dict[str, Route],
+) -> None:
     """In a run, a malformed body would look like one that is refused after much work."""
     for attack in requests.ATTACKS:
         if attack.body:
@@ -88,7 +92,7 @@ def test_every_message_outside_the_tunnels_is_attacked() -> None:
     assert {data[0] for data in sent_by(Way.UNDERLAY)} == set(RAW_TYPES)
 
 
-def test_one_volley_of_parts_completes_nothing_and_exceeds_its_senders_share() -> None:
+def test_a_volley_of_message_parts_completes_no_message_and_exceeds_the_senders_quota() -> None:
     [attack] = (attack for attack in messages.ATTACKS if attack.name == "stray part")
     counters = Counter[str]()
     reassembly = parts.Reassembly(counters)
@@ -96,17 +100,17 @@ def test_one_volley_of_parts_completes_nothing_and_exceeds_its_senders_share() -
     assert set(counters) == {"parts_evicted"}
 
 
-def test_no_attack_can_pass_for_another() -> None:
+def test_all_attacks_have_distinct_names() -> None:
     names = [attack.name for attack in requests.ATTACKS]
     names += [attack.name for attack in messages.ATTACKS]
     assert len(set(names)) == len(names)
 
 
-def test_a_release_demands_that_every_attack_is_served() -> None:
+def test_the_release_scenario_requires_every_kind_of_attack_to_be_served() -> None:
     demanded = scenario.load("release").minimums["hostile tenant"]
     assert demanded == len(requests.ATTACKS) + len(messages.ATTACKS)
 
 
-def test_each_parameter_of_a_path_is_replaced() -> None:
+def test_an_attack_fills_in_every_parameter_of_its_url_path() -> None:
     attack = requests.RequestAttack("POST /v1/gateways/{gateway}/seats/{seat}", subject="1")
     assert attack.target == "/v1/gateways/1/seats/1"

@@ -11,7 +11,7 @@ from wgmap_chaos.lab.waiting import POLL_S
 
 
 @pytest.mark.parametrize("number", interruption.SIGNALS)
-def test_a_signal_becomes_an_error_only_where_the_work_checks(number: signal.Signals) -> None:
+def test_a_signal_raises_an_error_only_at_an_explicit_check(number: signal.Signals) -> None:
     before = signal.getsignal(number)
     with interruption.interruptible():
         interruption.check()
@@ -30,7 +30,7 @@ def test_a_signal_that_an_inner_block_missed_is_kept_for_the_outer_one() -> None
             interruption.check()
 
 
-def test_a_signal_cancels_the_work_and_a_second_one_spares_its_cleaning_up() -> None:
+def test_a_signal_cancels_the_coroutine_and_a_second_signal_does_not_abort_its_cleanup() -> None:
     cleaned = []
 
     async def work() -> None:

@@ -21,7 +21,9 @@ def planned(tmp_path: Path) -> Inventory:
     return discovery.take(plan(tmp_path, 3, 2, nats, 1), {"a1": CONTROL, "a2": CONTROL})
 
 
-def test_the_file_has_the_fields_that_others_rely_on(planned: Inventory, tmp_path: Path) -> None:
+def test_lab_json_has_the_fields_that_tests_and_tools_rely_on(
+    planned: Inventory, tmp_path: Path
+) -> None:
     path = tmp_path / "lab.json"
     inventory.write(path, planned)
     document = json.loads(path.read_text())
@@ -74,14 +76,18 @@ def test_the_file_has_the_fields_that_others_rely_on(planned: Inventory, tmp_pat
     }
 
 
-def test_what_was_written_is_read_again(planned: Inventory, tmp_path: Path) -> None:
+def test_the_inventory_survives_a_round_trip_through_lab_json(
+    planned: Inventory, tmp_path: Path
+) -> None:
     path = tmp_path / "lab.json"
     inventory.write(path, planned)
     assert inventory.read(path) == planned
     assert [entry.name for entry in tmp_path.iterdir()] == ["lab.json"]
 
 
-def test_the_members_of_etcd_are_listed_and_tell_the_engine(tmp_path: Path) -> None:
+def test_the_inventory_lists_etcd_members_and_so_restores_the_engine_of_the_topology(
+    tmp_path: Path,
+) -> None:
     lab = plan(tmp_path, 1, 0, engine=Engine.ETCD)
     listed = discovery.take(lab, {})
     assert [(member.name, member.pid, member.endpoint) for member in listed.etcd] == [
@@ -93,7 +99,7 @@ def test_the_members_of_etcd_are_listed_and_tell_the_engine(tmp_path: Path) -> N
     assert commands.planned(tmp_path, listed) == lab
 
 
-def test_a_group_is_listed_and_planned_again(tmp_path: Path) -> None:
+def test_the_inventory_lists_a_group_and_restores_its_topology(tmp_path: Path) -> None:
     lab = plan(tmp_path, 1, 2, group=GroupOptions("access", ("a2",), has_lan=True, is_exit=True))
     key = PrivateKey.generate()
     lab.paths.gateway_key.parent.mkdir()
@@ -114,13 +120,13 @@ def test_hosts_are_found_by_name(planned: Inventory) -> None:
         planned.server("a2")
 
 
-def test_a_missing_file_is_no_lab(tmp_path: Path) -> None:
+def test_a_missing_lab_json_raises_not_found(tmp_path: Path) -> None:
     with pytest.raises(NotFoundError, match="no lab in"):
         inventory.read(tmp_path / "lab.json")
 
 
 @pytest.mark.parametrize("text", ["", "{}", '{"servers": [], "agents": [], "more": 1}'])
-def test_a_broken_file_is_named(tmp_path: Path, text: str) -> None:
+def test_a_corrupt_lab_json_raises_an_error_with_the_file_name(tmp_path: Path, text: str) -> None:
     path = tmp_path / "lab.json"
     path.write_text(text)
     with pytest.raises(LabError, match=r"lab\.json"):

@@ -39,11 +39,11 @@ from wgmap_chaos.main import main
         ["run", "--scenario", "raft", "--agents", "1"],
     ],
 )
-def test_wrong_usage_ends_with_2(arguments: list[str]) -> None:
+def test_a_usage_error_exits_with_code_2(arguments: list[str]) -> None:
     assert main(arguments) == 2
 
 
-def test_numbers_out_of_bounds_end_with_2(
+def test_too_many_servers_exit_with_code_2_and_create_no_lab(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["lab", "up", "--servers", "10", "--dir", str(tmp_path / "lab")]) == 2
@@ -51,7 +51,7 @@ def test_numbers_out_of_bounds_end_with_2(
     assert not (tmp_path / "lab").exists()
 
 
-def test_up_has_the_defaults_of_the_contract_and_takes_nats(
+def test_lab_up_uses_its_default_sizes_and_parses_nat_options(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     up = create_autospec(
@@ -75,7 +75,7 @@ def test_up_has_the_defaults_of_the_contract_and_takes_nats(
     )
 
 
-def test_set_changes_only_what_is_given(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lab_set_changes_only_the_given_impairments(monkeypatch: pytest.MonkeyPatch) -> None:
     set_quality = create_autospec(commands.set_quality, return_value=Quality())
     monkeypatch.setattr(commands, "set_quality", set_quality)
     assert main(["lab", "set", "--loss", "5"]) == 0

@@ -53,7 +53,7 @@ def random_call(rng: Random) -> Call:
     return Operation(Asked(op, EID, value), rng.choice((None, value, *range(4))), begun, ended)
 
 
-def test_small_random_histories_are_judged_as_by_brute_force() -> None:
+def test_the_checker_agrees_with_brute_force_on_small_random_histories() -> None:
     rng = Random(7)
     verdicts = Counter[bool]()
     for _ in range(5000):

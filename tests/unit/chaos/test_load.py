@@ -8,7 +8,7 @@ from wgmap_chaos.workloads.background import MIN_SHARE, Pace
 from wgmap_chaos.workloads.handshakes import Initiations
 
 
-def test_the_load_gives_way_to_a_saturated_cpu_but_never_pauses() -> None:
+def test_the_load_backs_off_on_a_saturated_cpu_but_never_stops() -> None:
     pace = Pace()
     for cpu_percent, share in ((100.0, MIN_SHARE), (50.0, 1.0)):
         for _ in range(20):
@@ -29,7 +29,7 @@ def test_the_load_gives_way_to_a_saturated_cpu_but_never_pauses() -> None:
     ],
     ids=["IPv4", "IPv6", "a reset", "a rekey", "data", "to a server", "to a hostile peer"],
 )
-def test_only_an_initiation_after_wireguard_s_timeout_is_a_repetition(
+def test_only_an_initiation_after_wireguards_timeout_counts_as_a_retransmission(
     destination: str, port: int, kind: int, gap_s: float, counts: bool
 ) -> None:
     address = ip_address(destination)

@@ -6,7 +6,7 @@ from wgmap_chaos.lab import locking
 from wgmap_chaos.lab.errors import LabError
 
 
-def test_a_second_command_gets_the_lab_only_after_the_first(
+def test_a_second_command_waits_until_the_first_releases_the_lab_lock(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(locking, "WAIT_S", 0.01)

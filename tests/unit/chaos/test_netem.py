@@ -38,7 +38,7 @@ def test_every_frame_comes_out_exactly_once(times: list[float], delay_ms: float)
     assert len(link) == 0
 
 
-def test_the_share_that_is_lost_is_the_one_that_was_asked_for() -> None:
+def test_the_loss_rate_matches_the_configured_percentage() -> None:
     link = wire(loss_percent=30)
     for _ in range(2000):
         link.accept(0.0, 0, b"")
@@ -46,7 +46,7 @@ def test_the_share_that_is_lost_is_the_one_that_was_asked_for() -> None:
     assert link.counters.lost == pytest.approx(600, abs=80)
 
 
-def test_all_and_nothing_can_be_lost() -> None:
+def test_a_loss_of_100_percent_drops_every_frame_and_0_percent_drops_none() -> None:
     everything = wire(loss_percent=100)
     nothing = wire(loss_percent=0)
     for link in (everything, nothing):
@@ -55,7 +55,7 @@ def test_all_and_nothing_can_be_lost() -> None:
     assert (len(everything), len(nothing)) == (0, 500)
 
 
-def test_so_many_come_twice_as_were_asked_for() -> None:
+def test_the_duplication_rate_matches_the_configured_percentage() -> None:
     link = Wire(Quality(duplicate_percent=20), 1, random.Random(1))
     for number in range(2000):
         link.accept(0.0, 0, number.to_bytes(2, "big"))
@@ -65,14 +65,14 @@ def test_so_many_come_twice_as_were_asked_for() -> None:
     assert sum(came.values()) - 2000 == link.counters.duplicated == pytest.approx(400, abs=80)
 
 
-def test_a_copy_does_not_fit_into_a_full_queue() -> None:
+def test_a_duplicate_frame_does_not_exceed_the_queue_limit() -> None:
     link = Wire(Quality(delay_ms=1000, duplicate_percent=100), 1, random.Random(1))
     for _ in range(QUEUE_FRAMES):
         link.accept(0.0, 0, b"")
     assert len(link) == QUEUE_FRAMES
 
 
-def test_frames_that_are_late_by_chance_overtake_each_other() -> None:
+def test_jitter_reorders_frames() -> None:
     link = Wire(Quality(10, jitter_ms=5), 1, random.Random(1))
     straight = wire(delay_ms=10)
     for number in range(100):
@@ -86,7 +86,7 @@ def test_frames_that_are_late_by_chance_overtake_each_other() -> None:
     assert straight.counters.overtaken == 0
 
 
-def test_a_full_queue_drops_the_newest_of_that_pair_only() -> None:
+def test_a_full_queue_tail_drops_only_frames_of_its_own_interface_pair() -> None:
     link = wire(delay_ms=1000)
     for number in range(QUEUE_FRAMES + 3):
         link.accept(0.0, 0, number.to_bytes(4, "big"))
@@ -108,7 +108,7 @@ def test_a_shorter_delay_applies_to_frames_that_come_later() -> None:
     assert [frame for _, frame in link.due(1.0)] == [b"slow"]
 
 
-def test_a_detour_is_one_way_to_one_address() -> None:
+def test_a_detour_delays_only_one_direction_to_one_mac_address() -> None:
     link = wire(delay_ms=10)
     there = b"\x02" + bytes(5)
     elsewhere = b"\x04" + bytes(5)
@@ -122,7 +122,9 @@ def test_a_detour_is_one_way_to_one_address() -> None:
 @pytest.mark.parametrize(
     ("address", "extra_ms"), [("02:00:00:00:00:01", -1), ("02:00:00:00:00:01", 1e9), ("02:00", 5)]
 )
-def test_a_detour_that_is_none_is_refused(address: str, extra_ms: float) -> None:
+def test_a_detour_with_an_invalid_mac_address_or_delay_is_refused(
+    address: str, extra_ms: float
+) -> None:
     with pytest.raises(RelayError):
         Detour("eth0", address, extra_ms)
 
@@ -131,7 +133,7 @@ def test_a_detour_that_is_none_is_refused(address: str, extra_ms: float) -> None
     ("delay_ms", "loss_percent"),
     [(-1, 0), (10_001, 0), (0, -0.1), (0, 100.1), (float("nan"), 0), (0, float("nan"))],
 )
-def test_impossible_qualities_are_refused(delay_ms: float, loss_percent: float) -> None:
+def test_delay_or_loss_out_of_range_is_refused(delay_ms: float, loss_percent: float) -> None:
     with pytest.raises(RelayError, match="must be 0 to"):
         Quality(delay_ms, loss_percent)
     with pytest.raises(RelayError, match="must be 0 to"):
@@ -139,7 +141,7 @@ def test_impossible_qualities_are_refused(delay_ms: float, loss_percent: float) 
 
 
 @pytest.mark.parametrize("arguments", [["--control", "x", "only-one"], ["a:b"]])
-def test_usage_errors_end_with_2(arguments: list[str]) -> None:
+def test_usage_errors_of_the_emulator_exit_with_code_2(arguments: list[str]) -> None:
     with pytest.raises(SystemExit) as ended:
         netem.main(arguments)
     assert ended.value.code == 2

@@ -13,7 +13,7 @@ ONE = IPv6Address("fd77::1")
 TWO = IPv6Address("fd77::2")
 
 
-def test_a_datagram_and_back() -> None:
+def test_a_built_udp_packet_parses_back_to_its_port_and_payload() -> None:
     packet = inner.datagram(ONE, TWO, (7, 4342), b"odd")
     assert inner.payload(packet) == (7, b"odd")
     assert inner.payload(packet + bytes(13)) == (7, b"odd")  # WireGuard pads
@@ -21,7 +21,7 @@ def test_a_datagram_and_back() -> None:
     assert inner.payload(b"\x45" + packet[1:]) is None
 
 
-def test_the_checksum_is_what_receivers_verify() -> None:
+def test_a_built_packet_has_a_valid_udp_checksum() -> None:
     packet = inner.datagram(ONE, TWO, (7, 4342), b"some data")
     length = len(packet) - 40
     words = packet[8:40] + length.to_bytes(4) + (17).to_bytes(4) + packet[40:] + bytes(length % 2)
@@ -31,7 +31,7 @@ def test_the_checksum_is_what_receivers_verify() -> None:
     assert total == 0xFFFF
 
 
-def test_sessions_count_and_refuse_what_is_not_theirs() -> None:
+def test_a_session_increments_its_counter_and_rejects_foreign_datagrams() -> None:
     first_cipher, second_cipher = (ChaCha20Poly1305(bytes([n]) * 32) for n in (1, 2))
     ours = Session(5, 9, first_cipher, second_cipher)
     theirs = Session(9, 5, second_cipher, first_cipher)
@@ -44,7 +44,7 @@ def test_sessions_count_and_refuse_what_is_not_theirs() -> None:
             theirs.open(wrong)
 
 
-def test_an_initiation_has_its_form_and_a_wrong_response_is_refused() -> None:
+def test_an_initiation_has_wireguards_format_and_an_invalid_response_is_refused() -> None:
     own = PrivateKey.generate()
     peer = PrivateKey.generate()
     handshake = Handshake(own, peer.public, 1.5)
@@ -55,7 +55,7 @@ def test_an_initiation_has_its_form_and_a_wrong_response_is_refused() -> None:
             handshake.finish(wrong)
 
 
-def test_both_sides_of_a_handshake_have_one_session() -> None:
+def test_both_sides_of_a_handshake_derive_matching_session_keys() -> None:
     own = PrivateKey.generate()
     peer = PrivateKey.generate()
     handshake = Handshake(own, peer.public, 1.5)
@@ -66,7 +66,7 @@ def test_both_sides_of_a_handshake_have_one_session() -> None:
         assert other.open(sender.seal(b"packet")).rstrip(b"\0") == b"packet"
 
 
-def test_an_initiation_for_another_or_not_genuine_is_not_answered() -> None:
+def test_a_forged_initiation_or_one_for_another_key_is_not_answered() -> None:
     own = PrivateKey.generate()
     peer = PrivateKey.generate()
     message = Handshake(own, peer.public, 1.5).message
@@ -80,7 +80,7 @@ def test_an_initiation_for_another_or_not_genuine_is_not_answered() -> None:
             answer(peer, wrong, 1)
 
 
-def test_a_wrong_response_does_not_end_a_handshake() -> None:
+def test_a_handshake_accepts_a_valid_response_after_an_invalid_response() -> None:
     own = PrivateKey.generate()
     peer = PrivateKey.generate()
     handshake = Handshake(own, peer.public, 1.5)

@@ -9,7 +9,7 @@ def hears(cuts: set[tuple[str, str]], listener: str) -> set[str]:
     return {other for other in FIVE if other != listener and (other, listener) not in cuts}
 
 
-def test_each_shape_leaves_what_it_should() -> None:
+def test_each_partition_shape_leaves_exactly_the_expected_links() -> None:
     assert hears(shapes.around("ms1", FIVE), "ms1") == set()
     assert hears(shapes.around("ms1", FIVE), "ms2") == {"ms3", "ms4", "ms5"}
     assert hears(shapes.deaf("ms1", FIVE), "ms1") == set()
@@ -22,5 +22,5 @@ def test_each_shape_leaves_what_it_should() -> None:
     assert hears(shapes.bridge(FIVE), "ms2") == {"ms1", "ms3"}
 
 
-def test_a_ring_of_three_parts_two() -> None:
+def test_a_ring_partition_of_three_servers_blocks_the_link_between_two() -> None:
     assert shapes.ring(FIVE[:3]) == {("ms1", "ms3"), ("ms3", "ms1")}

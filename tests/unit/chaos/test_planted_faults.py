@@ -1,4 +1,4 @@
-"""Faults of the product that a nearby fault of the lab must not hide. Each has its control."""
+"""Planted product bugs that a concurrent injected fault must not hide. Each has a control case."""
 
 import pytest
 
@@ -20,7 +20,7 @@ MOMENTS = [5, 99, 100.5, 105, 130, 152, 158, 190]  # in the warm-up, and in each
 
 
 @pytest.mark.parametrize("at", MOMENTS)
-def test_a_host_that_ignores_a_closing_is_found_at_any_moment(at: float) -> None:
+def test_a_host_that_ignores_a_port_closing_is_detected_at_any_time_in_a_round(at: float) -> None:
     def judge(closed_s: float) -> set[str]:
         port = flow("a1>a2 port", during(at, at + closed_s), role=FlowRole.TOGGLED, witness="a1>a2")
         changes = call(Op.CLOSE, at), call(Op.OPEN, at + 11)
@@ -31,7 +31,9 @@ def test_a_host_that_ignores_a_closing_is_found_at_any_moment(at: float) -> None
 
 
 @pytest.mark.parametrize("at", MOMENTS)
-def test_a_host_that_keeps_a_revoked_peer_for_ten_minutes_is_found_at_any_moment(at: float) -> None:
+def test_a_host_that_keeps_a_revoked_peer_for_ten_minutes_is_detected_at_any_time(
+    at: float,
+) -> None:
     def judge(kept_s: float) -> set[str]:
         device = dumps(during(0, at + kept_s), until=1000)
         return broken(rounds(*[SERVER_DOWN] * 9), revoked_peer(at), device)
@@ -40,13 +42,13 @@ def test_a_host_that_keeps_a_revoked_peer_for_ten_minutes_is_found_at_any_moment
     assert judge(kept_s=600) == {"rights"}
 
 
-def test_a_flow_that_is_dead_while_another_host_s_nat_reboots_is_found() -> None:
+def test_a_dead_flow_is_detected_while_an_unrelated_nat_reboots() -> None:
     dead = flow("a1>a2", during(100, 130))
     assert broken(rounds(Effect(("a2",), data=True)), dead) == set()
     assert broken(rounds(Effect(("a5",), data=True)), dead) == {"data flows"}
 
 
-def test_lasting_loss_after_a_rotation_is_found() -> None:
+def test_lasting_packet_loss_after_a_key_rotation_is_detected() -> None:
     played = rounds(Effect(("a1",), data=True), SERVER_DOWN)
     assert broken(played, flow("a1>a2", during(101, 103))) == set()
     every_fifth = flow("a1>a2", lambda at: at > 101 and int(at) % 5 == 0)
@@ -60,7 +62,7 @@ def test_a_failover_that_does_not_complete_while_a_server_is_down_is_found() -> 
     assert broken(played, flow("a1>d1", during(100, 151), gateways=GATEWAYS)) == {"traffic"}
 
 
-def test_a_revoked_device_that_passes_while_a_server_is_down_is_found() -> None:
+def test_traffic_of_a_revoked_device_is_detected_while_a_server_is_down() -> None:
     def judge(closed_at: float, reopened_at: float) -> set[str]:
         revocation = Effect(("d3",), data=True, down=("d3",), revokes_device=True)
         device = flow("d3>a1", during(closed_at, reopened_at), gateways=GATEWAYS, witness="d1>a1")

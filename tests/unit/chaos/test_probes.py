@@ -15,7 +15,7 @@ def call(begun: float) -> Call:
     return Call(who="p0", op=Op.LOOKUP, key="k", outcome=Outcome.UNKNOWN, begun=begun)
 
 
-async def test_a_call_that_hangs_holds_nobody_up() -> None:
+async def test_a_hanging_call_does_not_delay_later_calls() -> None:
     recorded: list[Record] = []
     metronome = Metronome(recorded.append)
     hung = asyncio.Event()
@@ -35,7 +35,7 @@ async def test_a_call_that_hangs_holds_nobody_up() -> None:
     assert sum(isinstance(call, Call) for call in recorded) == len(begun)
 
 
-async def test_who_is_late_says_so_and_comes_up_again() -> None:
+async def test_a_late_probe_records_its_lateness_and_catches_up_with_its_schedule() -> None:
     recorded: list[Record] = []
     metronome = Metronome(recorded.append)
     count = 0
@@ -59,7 +59,7 @@ async def test_who_is_late_says_so_and_comes_up_again() -> None:
     assert now() - begun < count / RATE + 5.0  # the schedule did not restart
 
 
-def test_nobody_is_two_of_them() -> None:
+def test_probe_clients_have_unique_names_and_eids() -> None:
     everybody = identities()
     assert len({call.eid for call in everybody}) == len({call.name for call in everybody})
     assert all(call.name.startswith("p") for call in everybody)

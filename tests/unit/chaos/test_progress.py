@@ -1,4 +1,4 @@
-"""Which effects are owed while faults are held, and that all are owed after the heal."""
+"""Which progress is required while faults are active, and that all is required after the heal."""
 
 from typing import Any
 
@@ -40,7 +40,7 @@ def down(*hosts: str) -> Effect:
         (Op.LOOKUP, "embedded", [NO_QUORUM, down("ms1")], False),
     ],
 )
-def test_a_write_is_owed_with_a_quorum_and_a_lookup_with_any_server(
+def test_writes_must_succeed_with_a_quorum_and_lookups_with_any_running_server(
     op: Op, engine: str, faults: list[Effect], is_owed: bool
 ) -> None:
     run = RUN.model_copy(update={"engine": engine, "operations": (op,)})
@@ -60,7 +60,7 @@ def test_a_write_is_owed_with_a_quorum_and_a_lookup_with_any_server(
         (down("a2"), False),
     ],
 )
-def test_a_flow_resumes_before_the_heal_if_quorum_ends_and_gateway_work(
+def test_a_flow_must_resume_under_a_fault_if_its_hosts_its_gateway_and_a_quorum_are_up(
     other: Effect, is_owed: bool
 ) -> None:
     played = rounds([other, MOVE])
@@ -76,25 +76,25 @@ def test_a_relayed_flow_may_lose_packets_but_must_resume() -> None:
 
 
 @pytest.mark.parametrize(("transit_s", "found"), [(0.1, {"data flows"}), (4.0, set())])
-def test_a_fault_takes_only_the_earlier_packets_that_are_in_transit(
+def test_a_fault_excuses_the_loss_of_earlier_packets_only_if_they_were_in_transit(
     transit_s: float, found: set[str]
 ) -> None:
     assert broken(rounds((), MOVE), flow("a1>a2", during(197, 198), transit_s=transit_s)) == found
 
 
-def test_a_killed_agent_may_take_no_packet_with_it() -> None:
+def test_packet_loss_while_only_the_agent_process_is_dead_is_a_violation() -> None:
     assert broken(rounds(down("a1")), flow("a1>a2", during(120, 121))) == {"data flows"}
 
 
 @pytest.mark.parametrize(("fault", "is_owed"), [(down("a5"), True), (down("a1"), False)])
-def test_a_revocation_waits_for_the_heal_only_at_an_agent_that_is_down(
+def test_a_revocation_must_reach_an_agent_under_a_fault_unless_that_agent_is_down(
     fault: Effect, is_owed: bool
 ) -> None:
     assert bool(broken(rounds(fault), revoked_peer(105), dumps(during(0, 170)))) is is_owed
     assert broken(rounds(fault), revoked_peer(105), dumps(during(0, 210))) == {"rights"}
 
 
-def test_a_peer_that_was_only_away_for_one_recovery_is_demanded_again() -> None:
+def test_a_revoked_peer_that_was_absent_for_only_one_recovery_is_a_violation() -> None:
     device = dumps(lambda at: not 90 < at < 110)
     assert "rights" in broken(rounds(()), revoked_peer(20), device)
 
@@ -104,14 +104,16 @@ def test_an_agent_that_never_saves_a_revocation_is_stuck() -> None:
 
 
 @pytest.mark.parametrize(("fault", "found"), [(SERVER_DOWN, {"service"}), (down("a2"), set())])
-def test_a_hold_needs_a_closing_of_its_own_if_all_hosts_run(fault: Effect, found: set[str]) -> None:
+def test_a_port_closing_must_succeed_under_each_fault_that_leaves_all_hosts_up(
+    fault: Effect, found: set[str]
+) -> None:
     run = RUN.model_copy(update={"operations": (Op.CLOSE,)})
     port = flow("a1>a2 port", during(106, 400), role=FlowRole.TOGGLED, witness="a1>a2")
     assert broken(rounds(fault), flow("a1>a2"), port, call(Op.CLOSE, 105), run=run) == set()
     assert broken(rounds(fault), flow("a1>a2"), port, call(Op.CLOSE, 155), run=run) == found
 
 
-def test_a_working_pair_does_not_hide_one_that_always_fails() -> None:
+def test_a_working_pair_of_hosts_does_not_hide_a_pair_that_always_fails() -> None:
     attempts = attempt(60, subject="a1 and a3"), attempt(60, subject="a1 and a5", error="no reply")
     assert broken(rounds(), *attempts) == {"service"}
 
@@ -126,14 +128,16 @@ def attempt(at: float, operation: str = "contact", **fields: Any) -> Attempt:
 
 
 @pytest.mark.parametrize(("host", "found"), [("a1", set()), ("a2", {"service"})])
-def test_an_operation_is_owed_unless_its_hosts_are_down(host: str, found: set[str]) -> None:
+def test_an_operation_must_succeed_unless_its_hosts_are_down(host: str, found: set[str]) -> None:
     errors = {70: "", 120: "no reply", 170: ""}
     attempts = (attempt(at, hosts=("a1", "a3"), error=error) for at, error in errors.items())
     assert broken(rounds(down(host)), *attempts) == found
 
 
 @pytest.mark.parametrize(("error", "found"), [("", set()), ("at its old address", {"convergence"})])
-def test_each_condition_of_a_recovery_is_owed_after_the_heal(error: str, found: set[str]) -> None:
+def test_every_recovery_condition_must_hold_after_the_faults_are_healed(
+    error: str, found: set[str]
+) -> None:
     before = attempt(55, CONVERGENCE, subject="a1"), attempt(55, CONVERGENCE, subject="a2")
     after = (
         attempt(155, CONVERGENCE, subject="a1"),
@@ -154,7 +158,7 @@ def test_each_condition_of_a_recovery_is_owed_after_the_heal(error: str, found: 
     ids=["slowly", "of a later one", "of an older one", "after the heal", "its server died"],
 )
 @pytest.mark.parametrize("fault", [SERVER_DOWN, CUT_OFF], ids=["killed", "cut off"])
-def test_a_subscriber_is_notified(
+def test_a_subscriber_that_misses_a_mapping_change_is_a_violation(
     fault: Effect, server: str, number: int, at: float, is_stuck: bool
 ) -> None:
     found = broken(

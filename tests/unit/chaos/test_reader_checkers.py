@@ -1,4 +1,4 @@
-"""The checkers of names, events and usage, with histories that keep and break each promise."""
+"""The checkers of DNS names, events and usage, each with valid and with violating histories."""
 
 import pytest
 
@@ -36,7 +36,7 @@ def reading(exit_in: int, exit_out: int = 10_000) -> Usage:
         ((), 215, "a2", "a denial"),
     ],
 )
-def test_no_answer_is_false_and_only_a_fault_of_an_end_may_cause_a_denial(
+def test_a_dns_answer_must_be_correct_and_may_be_negative_only_if_a_host_has_a_fault(
     addresses: tuple[str, ...], at: float, victim: str, problem: str
 ) -> None:
     query = NameQuery(
@@ -59,7 +59,9 @@ def test_no_answer_is_false_and_only_a_fault_of_an_end_may_cause_a_denial(
         ({"error": "too old"}, "ms2 refused"),
     ],
 )
-def test_the_feed_goes_on_with_each_change_once(change: dict[str, object], violation: str) -> None:
+def test_the_event_feed_must_contain_each_change_once_and_in_sequence(
+    change: dict[str, object], violation: str
+) -> None:
     before = FIRST_READ, ENROLMENT
     read = FeedRead(server="ms2", begun=30, events=((8, "enrolled", "w1"),))
     assert events.check(history(*before, read)).held
@@ -70,11 +72,11 @@ def test_the_feed_goes_on_with_each_change_once(change: dict[str, object], viola
 @pytest.mark.parametrize(
     ("total", "verdict"), [(9_899, "BROKEN"), (9_900, "held"), (11_000, "held"), (11_001, "BROKEN")]
 )
-def test_the_exit_counts_each_packet_once(total: int, verdict: str) -> None:
+def test_usage_must_count_each_packet_through_the_exit_node_once(total: int, verdict: str) -> None:
     for last in (reading(total), reading(10_000, total)):
         assert usage.check(history(THROUGH_EXIT, reading(0, 0), last, FINAL)).word == verdict
 
 
-def test_a_total_must_not_fall() -> None:
+def test_a_decreasing_usage_counter_is_a_violation() -> None:
     result = usage.check(history(THROUGH_EXIT, reading(500), reading(400), reading(10_000)))
     assert result.broken == ("ms1: exit_in fell from 500 to 400 at 1.000",)

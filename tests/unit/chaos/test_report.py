@@ -60,7 +60,7 @@ def abort(*, is_stuck: bool) -> Abort:
         ({"usage": 1}, LOSS, 1, "repeat it: make chaos ROUNDS=2\n"),
     ],
 )
-def test_the_exit_code_tells_held_broken_and_not_judged_apart(
+def test_each_verdict_of_the_check_command_has_its_own_exit_code(
     minimums: dict[str, int],
     records: list[Record],
     code: int,
@@ -91,7 +91,7 @@ def played() -> History:
     )
 
 
-def test_the_worst_time_stands_beside_the_wait_for_a_core_at_that_time(played: History) -> None:
+def test_the_worst_duration_is_reported_with_the_cpu_wait_at_that_time(played: History) -> None:
     process: dict[str, Any] = {"host": "a3", "role": "agent", "rss_mb": 50.0, "fds": 9}
     for at, pid, delay_s in ((100, 1, 7.0), (105, 1, 8.0), (110, 2, 20.0), (115, 2, 24.5)):
         played.add(Sample(at=at, pid=pid, run_delay_s=delay_s, **process))
@@ -102,7 +102,7 @@ def test_the_worst_time_stands_beside_the_wait_for_a_core_at_that_time(played: H
     assert (lookups.count, lookups.failed, lookups.median_s) == pytest.approx((297, 1, 0.1))
 
 
-def test_resets_are_counted_across_restarts_and_elections_only_without_a_cause(
+def test_the_report_counts_tunnel_resets_across_restarts_and_only_unprovoked_elections(
     played: History,
 ) -> None:
     for count in (1, 3, 3, 1):
@@ -112,7 +112,7 @@ def test_resets_are_counted_across_restarts_and_elections_only_without_a_cause(
     assert list(figures.counts(played).values()) == [1, 4, 1]
 
 
-def test_each_round_has_its_own_outages(played: History) -> None:
+def test_outages_are_computed_separately_for_each_round(played: History) -> None:
     first, second = figures.gaps(played)
     assert (first.lookups, first.contacts, first.flows) == pytest.approx((5, math.inf, 6))
     assert (first.registers, second.contacts, second.flows) == (None, None, 0.0)
@@ -121,7 +121,7 @@ def test_each_round_has_its_own_outages(played: History) -> None:
     assert both.gaps["lookups"] == pytest.approx((3, 5))
 
 
-def test_where_there_are_probes_their_calls_alone_tell_gaps(played: History) -> None:
+def test_outages_are_computed_only_from_probe_calls_if_the_run_had_probes(played: History) -> None:
     played.runs[0] = RUN.model_copy(update={"probes": True})
     for at in (103.0, 103.6, 104.0, 106.5):
         played.add(call(Op.LOOKUP, at, who="p1"))
@@ -137,7 +137,9 @@ def test_a_second_without_answers_has_the_rate_zero() -> None:
 
 
 @pytest.mark.slow
-def test_page_and_summary_say_the_same(played: History, tmp_path: Path) -> None:
+def test_the_html_page_and_the_markdown_summary_have_the_same_content(
+    played: History, tmp_path: Path
+) -> None:
     writing.Report(played, checkers.check(played)).write(tmp_path)
     summary = (tmp_path / writing.SUMMARY).read_text()
     page = (tmp_path / writing.PAGE).read_text()
@@ -148,7 +150,9 @@ def test_page_and_summary_say_the_same(played: History, tmp_path: Path) -> None:
     assert (tmp_path / writing.PLOT).read_bytes().startswith(b"\x89PNG")
 
 
-def test_tables_of_many_runs_are_made_of_their_entries(played: History, tmp_path: Path) -> None:
+def test_tables_over_many_runs_are_built_from_the_runs_summary_files(
+    played: History, tmp_path: Path
+) -> None:
     played.add(abort(is_stuck=False))
     ledger.write(tmp_path / ledger.NAME, ledger.entry(played, checkers.check(played)))
     kept = ledger.read([tmp_path / ledger.NAME] * 2)

@@ -1,4 +1,4 @@
-"""The course of a round, with faults that only note their steps."""
+"""The sequence of a chaos round, with fake faults that only record their steps."""
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
@@ -63,7 +63,9 @@ def player(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Player]:
         yield Player(recorder)
 
 
-async def test_faults_that_leave_a_quorum_are_held_until_the_effect(player: Player) -> None:
+async def test_faults_that_leave_a_quorum_stay_active_until_a_registration_succeeds(
+    player: Player,
+) -> None:
     task = player.play(player.fault("kill", SERVER_DOWN), player.fault("move", Effect(("a1",))))
     await eventually(lambda: len(player.steps) >= 2)
     await asyncio.sleep(0.05)  # the window in which no heal may come
@@ -73,7 +75,7 @@ async def test_faults_that_leave_a_quorum_are_held_until_the_effect(player: Play
     assert not any(result.broken for result in progress.check(player.recorder.history))
 
 
-async def test_a_lost_quorum_is_healed_without_an_effect_which_the_recovery_then_needs(
+async def test_a_quorum_loss_is_healed_without_progress_and_the_recovery_waits_for_progress(
     player: Player,
 ) -> None:
     task = player.play(player.fault("kill", NO_QUORUM))
@@ -83,7 +85,7 @@ async def test_a_lost_quorum_is_healed_without_an_effect_which_the_recovery_then
     assert "recovered" in await player.serve(task)
 
 
-async def test_the_limit_ends_both_stages_and_the_history_says_so(
+async def test_the_timeout_ends_hold_and_recovery_and_both_are_recorded_as_stuck(
     player: Player, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rounds, "STUCK_S", 0.01)

@@ -1,4 +1,4 @@
-"""The rounds of scenarios."""
+"""How a scenario's faults are scheduled into rounds."""
 
 from dataclasses import replace
 from typing import Any
@@ -24,7 +24,9 @@ def first_pass(planned: Schedule) -> list[PlannedRound]:
 
 
 @pytest.mark.parametrize("name", sorted(path.stem for path in scenario.BUILT_IN.glob("*.toml")))
-def test_each_scenario_demands_work_and_combines_only_faults_of_different_areas(name: str) -> None:
+def test_each_scenario_sets_minimum_counts_and_combines_only_faults_of_different_areas(
+    name: str,
+) -> None:
     assert scenario.load(name).minimums
     pairs = [each.kinds for each in schedule(name).select(range(1, 100)) if len(each.kinds) > 1]
     assert pairs
@@ -32,7 +34,7 @@ def test_each_scenario_demands_work_and_combines_only_faults_of_different_areas(
 
 
 @pytest.mark.parametrize("engine", Engine)
-def test_a_release_has_every_fault_of_its_engine_once(engine: Engine) -> None:
+def test_the_release_scenario_has_every_fault_of_its_engine_once(engine: Engine) -> None:
     played = [
         each.kinds[-1].name for each in first_pass(schedule("release", engine=engine, servers=5))
     ]
@@ -40,17 +42,17 @@ def test_a_release_has_every_fault_of_its_engine_once(engine: Engine) -> None:
     assert ("a server needs a snapshot" in played) is (engine is Engine.EMBEDDED)
 
 
-def test_the_scenario_of_gateways_has_all_their_faults() -> None:
+def test_the_gateways_scenario_has_every_gateway_fault() -> None:
     assert set(gateways.KINDS) <= set(schedule("gateways").kinds)
 
 
-def test_a_round_alone_is_the_same_as_in_the_whole_run() -> None:
+def test_a_round_selected_alone_has_the_same_plan_as_in_the_whole_run() -> None:
     whole = first_pass(schedule("default", seed=7))
     assert schedule("default", seed=7).select([9]) == [whole[8]]
     assert first_pass(schedule("default", seed=8)) != whole
 
 
-def test_a_fault_that_the_machine_lacks_is_named_and_renumbers_nothing(
+def test_an_unsupported_fault_is_listed_as_skipped_and_round_numbers_stay_the_same(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     whole = first_pass(schedule("default"))
@@ -76,18 +78,18 @@ def test_an_impossible_scenario_is_refused(entry: str, error: str) -> None:
         Schedule(Scenario(faults=FaultsSection(kinds=(entry,))))
 
 
-def test_wrong_settings_are_named() -> None:
+def test_an_invalid_scenario_setting_is_named_in_the_error() -> None:
     with pytest.raises(ValueError, match="hold_s"):
         FaultsSection(hold_s=(3.0, 1.0))
     with pytest.raises(ValueError, match="no checker named 'speed'"):
         Scenario(minimums={"speed": 1})
 
 
-def test_numbers_and_ranges_choose_rounds() -> None:
+def test_rounds_can_be_selected_by_numbers_and_ranges() -> None:
     assert parse_numbers("9,2-4,3") == [2, 3, 4, 9]
 
 
 @pytest.mark.parametrize("text", ["", "0", "4-2", "1-", "x", "1-99999999999"])
-def test_other_choices_of_rounds_are_refused(text: str) -> None:
+def test_a_malformed_selection_of_rounds_is_refused(text: str) -> None:
     with pytest.raises(ConfigError, match="names no round"):
         parse_numbers(text)

@@ -12,7 +12,7 @@ from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.log.raft.settings import Settings
 
 
-def test_a_server_accepts_its_configuration(tmp_path: Path) -> None:
+def test_a_server_accepts_the_configuration_that_the_lab_generates(tmp_path: Path) -> None:
     lab = plan(tmp_path, 3, 4)
     text = tomli_w.dumps(server_settings(lab, lab.servers[1]))
     config = parse(text.encode(), ServerConfig, "test")
@@ -22,7 +22,7 @@ def test_a_server_accepts_its_configuration(tmp_path: Path) -> None:
     assert [str(prefix) for prefix in config.overlay.prefixes] == ["10.66.0.0/16", "fd66::/64"]
 
 
-def test_only_a_patient_lab_changes_the_timeouts(tmp_path: Path) -> None:
+def test_server_timeouts_are_raised_only_in_a_lab_with_the_patient_option(tmp_path: Path) -> None:
     def timeouts_s(*, is_patient: bool) -> tuple[float, float]:
         lab = replace(plan(tmp_path, 3, 4), is_patient=is_patient)
         text = tomli_w.dumps(server_settings(lab, lab.servers[0]))

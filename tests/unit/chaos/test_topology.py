@@ -40,7 +40,9 @@ def test_interface_names_fit_and_are_unique_in_the_largest_lab(largest: Topology
     assert [name for name in names if not INTERFACE.fullmatch(name)] == []
 
 
-def test_every_name_begins_with_what_removal_looks_for(largest: Topology) -> None:
+def test_every_interface_and_namespace_name_has_the_prefix_that_cleanup_searches_for(
+    largest: Topology,
+) -> None:
     start = topology.interface_prefix(largest.id)
     assert all(name.startswith(start) for name in interfaces(largest))
     start = topology.netns_prefix(largest.id)
@@ -48,7 +50,7 @@ def test_every_name_begins_with_what_removal_looks_for(largest: Topology) -> Non
     assert len(set(largest.namespaces)) == 1 + MAX_SERVERS + MAX_AGENTS + ROUTERS
 
 
-def test_names_differ_between_directories(tmp_path: Path) -> None:
+def test_labs_in_different_directories_share_no_interface_or_namespace_name(tmp_path: Path) -> None:
     first = plan(tmp_path / "one", 3, 4)
     second = plan(tmp_path / "two", 3, 4)
     assert not set(interfaces(first)) & set(interfaces(second))
@@ -56,7 +58,9 @@ def test_names_differ_between_directories(tmp_path: Path) -> None:
     assert first.paths.run != second.paths.run
 
 
-def test_the_id_is_that_of_the_real_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_lab_id_derives_from_the_directory_with_symlinks_resolved(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     real = tmp_path / "real"
     real.mkdir()
     (tmp_path / "link").symlink_to(real)
@@ -67,11 +71,11 @@ def test_the_id_is_that_of_the_real_path(tmp_path: Path, monkeypatch: pytest.Mon
 
 
 @given(st.text(st.characters(exclude_characters="\0", exclude_categories=["Cs"]), max_size=40))
-def test_the_id_is_six_characters_for_any_path(text: str) -> None:
+def test_the_lab_id_has_six_characters_for_any_path(text: str) -> None:
     assert re.fullmatch("[a-z2-7]{6}", topology.lab_id(Path("/") / text))
 
 
-def test_addresses_of_the_usual_lab(tmp_path: Path) -> None:
+def test_the_default_lab_has_the_expected_addresses_and_host_names(tmp_path: Path) -> None:
     lab = plan(tmp_path, 3, 4)
     assert [str(server.underlay[0]) for server in lab.servers] == [
         "192.0.2.1/24",
@@ -87,7 +91,7 @@ def test_addresses_of_the_usual_lab(tmp_path: Path) -> None:
     assert [host.name for host in lab.hosts] == ["ms1", "ms2", "ms3", "a1", "a2", "a3", "a4"]
 
 
-def test_no_address_is_given_twice_and_all_lie_in_their_networks(tmp_path: Path) -> None:
+def test_all_lab_addresses_are_unique_and_inside_their_networks(tmp_path: Path) -> None:
     largest = plan(tmp_path, MAX_SERVERS, MAX_AGENTS)
     fours = [host.underlay[0].ip for host in largest.hosts]
     sixes = [host.underlay[1].ip for host in largest.hosts]
@@ -104,7 +108,9 @@ def test_no_address_is_given_twice_and_all_lie_in_their_networks(tmp_path: Path)
 
 
 @pytest.mark.parametrize(("servers", "agents"), [(0, 4), (10, 4), (3, -1), (3, 245)])
-def test_numbers_out_of_bounds_are_refused(tmp_path: Path, servers: int, agents: int) -> None:
+def test_server_or_agent_counts_out_of_range_are_refused(
+    tmp_path: Path, servers: int, agents: int
+) -> None:
     with pytest.raises(ConfigError, match=r"must be \d to \d+, not"):
         plan(tmp_path, servers, agents)
 
@@ -127,7 +133,9 @@ def test_a_router_has_the_address_of_the_first_agent_behind_it(tmp_path: Path) -
     ("names", "why"),
     [(("a5",), "there are 4 agents"), (("ms1",), "there are 4"), (("a1",), "twice")],
 )
-def test_a_nat_is_for_agents_that_have_none(tmp_path: Path, names: tuple[str], why: str) -> None:
+def test_a_nat_for_an_unknown_agent_or_an_agent_behind_another_nat_is_refused(
+    tmp_path: Path, names: tuple[str], why: str
+) -> None:
     with pytest.raises(ConfigError, match=f"--nat {names[0]}: {why}"):
         plan(tmp_path, 1, 4, [NatGroup(Nat.KEEP, ("a1",)), NatGroup(Nat.CHANGE, names)])
 
@@ -137,7 +145,7 @@ def test_socket_paths_stay_short_in_a_deep_directory(tmp_path: Path) -> None:
     assert max(len(str(lab.paths.socket(host.name))) for host in lab.hosts) < 60
 
 
-def test_what_perishes_with_the_lab_is_not_what_the_operator_wants_to_read(tmp_path: Path) -> None:
+def test_the_log_directory_is_not_deleted_with_the_lab(tmp_path: Path) -> None:
     paths = plan(tmp_path, 1, 0).paths
     assert paths.logs not in paths.perishable
     assert tmp_path not in paths.perishable

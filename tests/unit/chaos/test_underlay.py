@@ -11,7 +11,7 @@ def usual(tmp_path: Path) -> topology.Topology:
     return topology.plan(tmp_path, 3, 4)
 
 
-def test_each_host_gets_its_port_and_addresses(usual: topology.Topology) -> None:
+def test_each_host_gets_a_bridge_port_and_its_underlay_addresses(usual: topology.Topology) -> None:
     script = bridge_script(usual)
     for host in usual.hosts:
         assert f"name {host.port.near} type veth peer name {host.port.host}" in script
@@ -20,7 +20,9 @@ def test_each_host_gets_its_port_and_addresses(usual: topology.Topology) -> None
         assert f'device "{host.port.outer}"' in forward_rules(usual)
 
 
-def test_a_port_is_never_on_the_bridge_in_both_ways(usual: topology.Topology) -> None:
+def test_a_port_is_never_on_the_bridge_both_directly_and_through_the_emulator(
+    usual: topology.Topology,
+) -> None:
     for relayed in (True, False):
         on_bridge: set[str] = {host.port.near for host in usual.hosts}
         for line in attach_script(usual, relayed=relayed).splitlines():

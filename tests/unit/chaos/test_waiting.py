@@ -4,19 +4,19 @@ from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.waiting import SCALE_VARIABLE, Deadline
 
 
-def test_a_scale_stretches_and_shrinks(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_time_scale_lengthens_and_shortens_deadlines(monkeypatch: pytest.MonkeyPatch) -> None:
     for scale, least, most in (("0.001", 0.0, 0.02), ("10", 190.0, 200.0)):
         monkeypatch.setenv(SCALE_VARIABLE, scale)
         assert least <= Deadline(20.0).remaining <= most
 
 
-def test_what_takes_away_has_its_time_on_any_scale(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_time_scale_never_shortens_a_cleanup_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
     for scale, least, most in (("0.001", 19.0, 20.0), ("10", 190.0, 200.0)):
         monkeypatch.setenv(SCALE_VARIABLE, scale)
         assert least <= Deadline(20.0, may_shrink=False).remaining <= most
 
 
-def test_what_did_not_happen_is_said(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_timeout_error_names_the_awaited_event(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(SCALE_VARIABLE, "0.001")
     with pytest.raises(LabError, match="not within 0 s: the end"):
         Deadline(0.1).wait(lambda: False, lambda: "the end", poll_s=0.0)
@@ -26,7 +26,7 @@ def test_what_did_not_happen_is_said(monkeypatch: pytest.MonkeyPatch) -> None:
         Deadline(1.0)
 
 
-def test_a_restart_grants_the_time_again_unless_the_deadline_was_expired(
+def test_restarting_a_deadline_resets_its_timeout_unless_it_was_explicitly_expired(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv(SCALE_VARIABLE, "1")

@@ -30,7 +30,9 @@ for line in sys.stdin:
 
 
 @pytest.mark.parametrize("jump_s", [-400 * 86_400.0, -0.5, 3600.0, 400 * 86_400.0])
-def test_it_jumps_at_once_and_back(tmp_path: Path, jump_s: float) -> None:
+def test_the_wall_clock_jumps_immediately_while_monotonic_clocks_are_unaffected(
+    tmp_path: Path, jump_s: float
+) -> None:
     library = wallclock.build(tmp_path)
     plan = topology.plan(tmp_path, 1, 0)
     (tmp_path / "config").mkdir()
@@ -60,7 +62,7 @@ def test_it_jumps_at_once_and_back(tmp_path: Path, jump_s: float) -> None:
         process.stdin.close()
 
 
-def test_without_a_file_the_clock_is_right(tmp_path: Path) -> None:
+def test_the_wall_clock_is_unchanged_without_an_offset_file(tmp_path: Path) -> None:
     library = wallclock.build(tmp_path)
     absent = {"LD_PRELOAD": str(library), "WGMAP_WALL_CLOCK": str(tmp_path / "absent")}
     argv = [sys.executable, "-c", "import time; print(time.time())"]
@@ -69,7 +71,7 @@ def test_without_a_file_the_clock_is_right(tmp_path: Path) -> None:
     assert before <= float(told.stdout) <= wall()
 
 
-def test_what_leases_and_timers_go_by_does_not_jump(tmp_path: Path) -> None:
+def test_the_clock_of_leases_and_timers_ignores_a_wall_clock_jump(tmp_path: Path) -> None:
     library = wallclock.build(tmp_path)
     jumped = WallClock(tmp_path / "clock")
     jumped.make()
@@ -83,7 +85,7 @@ def test_what_leases_and_timers_go_by_does_not_jump(tmp_path: Path) -> None:
     assert its_now == pytest.approx(clock.now(), abs=600.0)
 
 
-def test_a_new_clock_is_right(tmp_path: Path) -> None:
+def test_a_new_offset_file_holds_zero_and_a_jump_is_stored_in_nanoseconds(tmp_path: Path) -> None:
     clock = WallClock(tmp_path / "clock")
     clock.make()
     assert clock.path.read_bytes() == bytes(8)

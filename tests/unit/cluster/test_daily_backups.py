@@ -14,11 +14,13 @@ from wgmap.config import load
 from wgmap.errors import WgmapError
 from wgmap.wg import keyfile
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster import founding, membership_file, state_dir
 from wgmap_cluster.admin.daily_backups import DailyBackups
 from wgmap_cluster.config import BackupSection, ServerConfig
 from wgmap_cluster.log.raft.directory import replay
 from wgmap_cluster.main import main
+from wgmap_cluster.membership import membership_file
+from wgmap_cluster.runtime import state_dir
+from wgmap_cluster.setup import founding
 from wgmap_cluster.state.machine import Machine
 
 START = datetime(2030, 1, 1, tzinfo=UTC)
@@ -27,8 +29,8 @@ START = datetime(2030, 1, 1, tzinfo=UTC)
 class Server:
     """The files and the state of a server that has founded a cluster."""
 
-    def __init__(self, folder: Path) -> None:
-        self.file = folder / "server.toml"
+    def __init__(self, directory: Path) -> None:
+        self.file = directory / "server.toml"
         self.config = founding.init(self.file, "ms1", [HostPort.parse("192.0.2.1")], ())
         self.state = self.config.server.state_dir
         self.latest = self.state / state_dir.LATEST_BACKUP
@@ -54,7 +56,7 @@ def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Server:
     return Server(tmp_path)
 
 
-async def test_one_is_taken_each_day_and_the_newest_are_kept(server: Server) -> None:
+async def test_a_backup_is_taken_each_day_and_the_newest_are_kept(server: Server) -> None:
     assert await server.check(0) == [1]
     assert await server.check(0.99) == [1]
     own = server.latest.with_name("0-of-an-operator.backup")
@@ -67,7 +69,9 @@ async def test_one_is_taken_each_day_and_the_newest_are_kept(server: Server) -> 
     assert own.exists()
 
 
-async def test_only_a_whole_state_is_saved_and_a_restored_one_at_once(server: Server) -> None:
+async def test_backups_need_a_quorum_and_a_finished_restore_and_follow_a_restore_at_once(
+    server: Server,
+) -> None:
     server.has_quorum = False
     assert await server.check(0) == []
     server.has_quorum = True
@@ -89,7 +93,7 @@ async def test_a_full_disk_loses_no_backup(server: Server, monkeypatch: pytest.M
     assert set(server.latest.parent.iterdir()) == before
 
 
-async def test_an_encrypted_one_gives_an_empty_machine_the_name_and_the_keys(
+async def test_an_encrypted_backup_restores_the_servers_name_and_keys_on_an_empty_machine(
     server: Server, tmp_path: Path
 ) -> None:
     key_file = tmp_path / "backup.key"

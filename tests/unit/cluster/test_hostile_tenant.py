@@ -1,4 +1,4 @@
-"""A tenant with a token and a hostile host cannot take what the other tenants need."""
+"""A tenant with a token and a hostile host cannot exhaust the resources of other tenants."""
 
 import itertools
 import weakref
@@ -26,19 +26,19 @@ from support.builders.state_machine import (
 )
 from support.builders.tls_api import issue, opening
 from support.fakes.responder import map_register
-from wgmap.protocol import following
+from wgmap.protocol import assignments
 from wgmap.protocol.joining import Request, encode
-from wgmap_cluster import rate_limit
 from wgmap_cluster.admin import metrics
 from wgmap_cluster.admin.api import revocations
-from wgmap_cluster.agent_config import assignment
+from wgmap_cluster.peer_config.agent_config import assignment
 from wgmap_cluster.policy import file
 from wgmap_cluster.policy.access import Access
 from wgmap_cluster.replica import expiry
 from wgmap_cluster.responder import joining, lookups, registrations, reports
 from wgmap_cluster.responder.actions import RefusedError
-from wgmap_cluster.responder.shares import Room
+from wgmap_cluster.responder.shares import Quota
 from wgmap_cluster.responder.subscriptions import Subscriptions
+from wgmap_cluster.runtime import rate_limit
 from wgmap_cluster.state import audit, commands, peers, pools, prefixes, quota
 from wgmap_cluster.state.commands import DeletePeer, Reason, RecordReports
 from wgmap_cluster.state.peer_spec import GroupSpec, PeerSpec
@@ -84,11 +84,11 @@ def join(network: tables.Network, tunnel: str, host: str) -> bool:
 
 
 def make_work_cost(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
-    """Let each piece of measured work take this much processor time."""
+    """Make each measured time slice take this much CPU time."""
     monkeypatch.setattr(rate_limit, "thread_time", itertools.count(step=seconds).__next__)
 
 
-def test_a_former_neighbour_cannot_lock_a_moved_host_out(driver: Driver) -> None:
+def test_a_peer_of_its_former_tenant_cannot_lock_a_moved_host_out(driver: Driver) -> None:
     driver.done(enrol("thief", 1, "10.66.0.1/32", tenant=HOSTILE))
     driver.done(enrol("host", 2, "10.66.0.2/32", tenant=HOSTILE))
     driver.done(register(2, 1, "10.66.0.2/32", data=50, tenant=HOSTILE))
@@ -96,7 +96,7 @@ def test_a_former_neighbour_cannot_lock_a_moved_host_out(driver: Driver) -> None
     driver.done(register(1, 1, "10.66.0.1/32", data=50, tenant=HOSTILE))
     driver.done(register(2, 2, "10.66.0.2/32", data=50, tenant=VICTIM))
 
-    # The key stays the host's own in its new tenant when the thief gives it up.
+    # The key stays the host's own in its new tenant when the attacker releases it.
     driver.done(register(1, 2, "10.66.0.1/32", data=51, tenant=HOSTILE))
     driver.done(enrol("other", 3, "10.66.0.3/32", tenant=VICTIM))
     copy = register(3, 1, "10.66.0.3/32", data=50, tenant=VICTIM)
@@ -141,7 +141,7 @@ def test_nested_prefixes_do_not_multiply_the_work_of_an_enrolment(
     assert covers.call_count <= mappings_each
 
 
-def test_many_invitations_leave_room_for_the_joins_of_another_tenant(
+def test_many_invitations_cannot_block_the_joins_of_another_tenant(
     network: tables.Network, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     make_work_cost(monkeypatch, 0.0)
@@ -151,10 +151,10 @@ def test_many_invitations_leave_room_for_the_joins_of_another_tenant(
     assert join(network, VICTIM_TUNNEL, "victim")
 
 
-def test_many_senders_leave_room_for_the_refreshes_of_another_tenant(
+def test_many_senders_cannot_block_the_refreshes_of_another_tenant(
     network: tables.Network,
 ) -> None:
-    refreshes = lookups.Refreshes(network.service.follower, 1.0, Counter())
+    refreshes = lookups.Refreshes(network.service.consumer, 1.0, Counter())
     for address in itertools.islice(itertools.cycle(HOSTILE_TUNNELS), lookups.TENANT_REFRESHES):
         refreshes.add(b"", (address, 4342), HOSTILE, 0.0)
     with pytest.raises(RefusedError):
@@ -193,7 +193,7 @@ def test_the_consent_to_a_move_lasts_until_the_host_has_arrived(driver: Driver) 
 
 
 def test_many_subscribers_evict_no_subscription_of_another_tenant() -> None:
-    subscriptions = Subscriptions(Room(100, 25))
+    subscriptions = Subscriptions(Quota(100, 25))
     subscriptions.add(1, 2, 0.0, 60.0, VICTIM)
     for agent in range(10, 1000):
         subscriptions.add(3, agent, 0.0, 60.0, HOSTILE)
@@ -215,7 +215,9 @@ def own_address(name: str) -> str:
     return f"fd66::{tables.number(name)}/128"
 
 
-def test_a_queued_registration_without_room_is_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_queued_registration_is_dropped_when_too_many_are_in_flight(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     network, _, name = crowd(0)
     first, second = (map_register(nonce, own_address(name), tenant=VICTIM) for nonce in (1, 2))
     (proposal,) = tables.told(network.send(name, first))
@@ -226,12 +228,12 @@ def test_a_queued_registration_without_room_is_dropped(monkeypatch: pytest.Monke
     assert network.service.counters["rejected.register_overload"] == 1
 
 
-def test_many_senders_leave_room_for_the_report_of_another_tenant() -> None:
+def test_many_senders_cannot_block_the_report_of_another_tenant() -> None:
     network, hostile, victim = crowd(reports.MAX_WAITING + 10)
-    state = network.service.follower.tables
+    state = network.service.consumer.tables
     for name in (*hostile, victim):
         digest = assignment(state.peers[tables.number(name)], state).digest()
-        network.send(name, following.encode(following.Report(1, "1.0", digest=digest)))
+        network.send(name, assignments.encode(assignments.Report(1, "1.0", digest=digest)))
     recorded = [
         address
         for action in network.tick(1.0)
@@ -246,14 +248,16 @@ def test_the_search_of_a_crowded_pool_goes_on_in_the_background(
     network: tables.Network, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     make_work_cost(monkeypatch, 0.0)
-    monkeypatch.setattr(pools, "STEPS_PER_PIECE", 20)
+    monkeypatch.setattr(pools, "STEPS_PER_SLICE", 20)
     taken = (f"10.66.0.{host}/32" for host in range(1, 60))
     network.change(tables.enrolled("a1", *taken, tenant=HOSTILE))
     assert not join(network, HOSTILE_TUNNELS[0], "hostile")
     assert join(network, VICTIM_TUNNEL, "victim")
     assert network.service.next_tick(network.now) <= network.now
-    pieces = [network.service.tick(network.now) for _ in range(2)]
-    first, (proposal,) = ([each for each in piece if isinstance(each, Propose)] for piece in pieces)
+    slices = [network.service.tick(network.now) for _ in range(2)]
+    first, (proposal,) = (
+        [each for each in actions if isinstance(each, Propose)] for actions in slices
+    )
     assert not first
     assert isinstance(proposal.command, commands.Join)
     assert proposal.command.host_number == 60
@@ -305,7 +309,7 @@ def test_a_tenant_cannot_copy_the_endpoints_that_one_peer_was_allowed(driver: Dr
     assert [row.spec.allowed_endpoints for row in invitations] == [(), allowed]
 
 
-def test_one_expiry_ends_few_mappings_and_the_tenants_take_turns(driver: Driver) -> None:
+def test_one_expiry_removes_few_mappings_and_serves_the_tenants_round_robin(driver: Driver) -> None:
     for number, tenant in enumerate((*10 * [HOSTILE], VICTIM), 1):
         owned = [f"10.66.{number}.{host}/32" for host in range(64)]
         driver.done(enrol(f"a{number}", number, *owned, tenant=tenant))
@@ -319,7 +323,7 @@ def test_one_expiry_ends_few_mappings_and_the_tenants_take_turns(driver: Driver)
 
 
 def test_many_refreshes_share_few_read_barriers(network: tables.Network) -> None:
-    refreshes = lookups.Refreshes(network.service.follower, 1.0, Counter())
+    refreshes = lookups.Refreshes(network.service.consumer, 1.0, Counter())
     batches = []
     for time in (step / 1000 for step in range(1100)):
         actions = refreshes.tick(time)
@@ -350,7 +354,9 @@ def test_cached_verdicts_keep_neither_large_pools_nor_a_replaced_policy() -> Non
     assert policy() is None, "without the help of the garbage collector"
 
 
-async def test_many_unheld_groups_hide_none_of_another_tenant(tmp_path: Path) -> None:
+async def test_many_groups_without_a_holder_do_not_hide_one_of_another_tenant(
+    tmp_path: Path,
+) -> None:
     cluster = await found(tmp_path / "admin.sock")
     for number, tenant in enumerate((*metrics.MAX_TENANTS * [HOSTILE], VICTIM), 1):
         await cluster.apply(set_tenant(tenant))

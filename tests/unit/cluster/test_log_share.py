@@ -20,14 +20,14 @@ from wgmap.cli import api_client
 from wgmap.lisp.codec import decode, encode
 from wgmap.lisp.messages import MapRegister
 from wgmap.lisp.sync_token import CLONED, UNKNOWN, SyncToken
-from wgmap.protocol import following, holding
+from wgmap.protocol import assignments, holding
 from wgmap_cluster.admin.api import executor
-from wgmap_cluster.agent_config import assignment
 from wgmap_cluster.log.etcd.log import SNAPSHOT_DIVISOR
 from wgmap_cluster.log.interface import Proposal
+from wgmap_cluster.peer_config.agent_config import assignment
 from wgmap_cluster.responder.actions import Action
 from wgmap_cluster.responder.log_gate import LogGate
-from wgmap_cluster.responder.registrations import CLONE_NOTE_PRICE, MIN_RENEWAL_GAP_S
+from wgmap_cluster.responder.registrations import CLONE_NOTE_COST, MIN_RENEWAL_GAP_S
 from wgmap_cluster.state import commands, quota
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.peer_spec import GroupSpec, PeerSpec
@@ -49,21 +49,23 @@ def admitted_in_an_hour(tenant: Tenant, servers: int) -> int:
     for number in range(1, servers + 1):
         state.put(tables.server(f"ms{number}"))
     share = log_share.LogShare()
-    price = 32_000
+    cost = 32_000
     total = 0
     for now in range(0, 3601, 60):
-        while not share.take(state, ACME, price, now, is_urgent=True):
-            total += servers * price
+        while not share.take(state, ACME, cost, now, is_urgent=True):
+            total += servers * cost
     return total
 
 
 @pytest.mark.parametrize("servers", [1, 3, commands.MAX_SERVERS])
-def test_tokens_and_hosts_at_all_servers_take_a_tenth_of_etcd(servers: int) -> None:
+def test_a_tenants_log_writes_at_all_servers_fill_under_a_tenth_of_the_etcd_quota(
+    servers: int,
+) -> None:
     history = 2 * admitted_in_an_hour(Tenant(ACME), servers) * (1 + SNAPSHOT_DIVISOR)
     assert ETCD_QUOTA / 20 < history < ETCD_QUOTA / 10
 
 
-def test_a_larger_tenant_has_a_larger_share() -> None:
+def test_a_larger_tenant_has_a_larger_share_of_the_log() -> None:
     large = admitted_in_an_hour(Tenant(ACME, max_peers=5 * quota.TENANT_PEERS), 3)
     assert large / admitted_in_an_hour(Tenant(ACME), 3) == pytest.approx(5, rel=0.01)
 
@@ -87,13 +89,13 @@ def register(network: tables.Network, host: int, nonce: int = 1) -> bool:
     data = map_register(nonce, f"fd66::{host}/128", data=host, tenant=tenant)
     proposed = proposals(network.send(f"a{host}", data))
     for proposal in proposed:
-        network.change(*decide(network.service.follower.tables, proposal.command).rows)
+        network.change(*decide(network.service.consumer.tables, proposal.command).rows)
         result = ProposeResult(proposal.number, applied=True)
         network.service.on_replica_message(result, network.now)
     return bool(proposed)
 
 
-def test_a_fleet_that_restarts_registers_in_pieces_between_which_others_pass() -> None:
+def test_a_restarting_fleet_registers_in_batches_without_blocking_other_tenants() -> None:
     network = fleet(300)
     waiting = [host for host in range(2, 302) if not register(network, host)]
     assert 100 < len(waiting) < 200
@@ -102,7 +104,7 @@ def test_a_fleet_that_restarts_registers_in_pieces_between_which_others_pass() -
     assert all(register(network, host) for host in waiting)
 
 
-def test_a_restless_host_is_slowed_and_its_neighbour_is_not(
+def test_a_flapping_host_is_rate_limited_and_its_neighbour_is_not(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(log_share, "TENANT_RATE", (150.0, 120_000))
@@ -114,20 +116,22 @@ def test_a_restless_host_is_slowed_and_its_neighbour_is_not(
     assert register(network, 3)
 
 
-def test_reports_count_against_the_share(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_agent_reports_count_against_the_log_share(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_share, "TENANT_RATE", (1.0, 2700))
     network = fleet(1)
-    state = network.service.follower.tables
+    state = network.service.consumer.tables
     digest = assignment(state.peers[2], state).digest()
     proposed: list[Propose] = []
     for nonce in range(20):
-        network.send("a2", following.encode(following.Report(nonce, f"1.{nonce}", digest=digest)))
+        network.send(
+            "a2", assignments.encode(assignments.Report(nonce, f"1.{nonce}", digest=digest))
+        )
         proposed += proposals(network.tick(0.2))
     assert len(proposed) == 6
 
 
-def test_notes_about_clones_count_against_the_share(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(log_share, "TENANT_RATE", (1.0, 4 * CLONE_NOTE_PRICE))
+def test_clone_reports_count_against_the_log_share(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(log_share, "TENANT_RATE", (1.0, 4 * CLONE_NOTE_COST))
     network = fleet(10)
     actions: list[Action] = []
     for host in range(2, 12):
@@ -142,7 +146,9 @@ def test_notes_about_clones_count_against_the_share(monkeypatch: pytest.MonkeyPa
     assert sum(isinstance(action, Cloned) for action in actions) == 4
 
 
-def test_holds_count_against_the_share(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_claims_to_hold_a_group_count_against_the_log_share(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(log_share, "TENANT_RATE", (1.0, 1000))
     network = fleet(10)
     claim = holding.encode(holding.Heartbeat(True, holding.Claim.NEW_ADDRESS))
@@ -151,7 +157,7 @@ def test_holds_count_against_the_share(monkeypatch: pytest.MonkeyPatch) -> None:
         shared = GroupSpec(bytes((192, 0, 2, host)))
         spec = PeerSpec((tables.prefix(f"10.66.{host}.0/24"),), as_group=shared)
         group = Peer(100 + host, f"g{host}", b"", b"", ACME, spec)
-        member = network.service.follower.tables.peers[host]
+        member = network.service.consumer.tables.peers[host]
         member = replace(member, spec=replace(member.spec, group=group.number))
         network.change(group, member, tables.mapped(member.name, f"fd66::{host}/128", tenant=ACME))
         proposed += proposals(network.send(member.name, claim))
@@ -168,7 +174,7 @@ def test_a_registration_beyond_a_limit_is_not_proposed() -> None:
 
 def test_a_renewal_is_proposed_only_if_it_postpones_the_expiry() -> None:
     network = fleet(1)
-    host = network.service.follower.tables.peers[2]
+    host = network.service.consumer.tables.peers[2]
     network.change(replace(host, spec=replace(host.spec, ephemeral=True)))
     assert [register(network, 2), register(network, 2)] == [True, False]
     assert not proposals(network.tick(10))
@@ -179,7 +185,7 @@ def test_a_renewal_is_proposed_only_if_it_postpones_the_expiry() -> None:
     assert [proposal.command for proposal in proposals(network.tick(5))] == [commands.Renew((2,))]
 
 
-async def test_a_token_beyond_the_share_waits_but_can_revoke(
+async def test_a_token_over_the_log_share_must_wait_but_can_still_revoke(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     waits_s: list[float] = []
@@ -205,11 +211,11 @@ async def test_a_token_beyond_the_share_waits_but_can_revoke(
         assert (await opened.ask("POST", f"{path}/revoke", token))[0] == 200
 
 
-async def test_an_upload_of_a_policy_goes_on_where_the_share_has_stopped_it(
+async def test_a_rate_limited_policy_upload_resumes_where_it_stopped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     waits_s: list[float] = []
-    monkeypatch.setattr(log_share, "TENANT_RATE", (128.0, 4096))  # two pieces at once
+    monkeypatch.setattr(log_share, "TENANT_RATE", (128.0, 4096))  # two chunks at once
     monkeypatch.setattr(executor, "now", lambda: sum(waits_s))
     monkeypatch.setattr(api_client, "time", Mock(sleep=waits_s.append))
     text = "".join(f"# {sha256(bytes(number)).hexdigest()}\n" for number in range(1000))
@@ -219,7 +225,7 @@ async def test_an_upload_of_a_policy_goes_on_where_the_share_has_stopped_it(
         target = api_client.UrlTarget("127.0.0.1", opened.port, opened.trusting)
         patient = api_client.Client([target], token=token)
         await asyncio.to_thread(patient.change, "PUT", "/v1/policy", {"text": text})
-        assert len(waits_s) == 2, "for the third piece, and for the switch"
+        assert len(waits_s) == 2, "for the third chunk, and for the switch"
         assert (await opened.ask("GET", "/v1/policy", token))[1]["text"] == text
 
 
@@ -247,22 +253,22 @@ async def test_an_operator_waits_behind_one_command_of_a_tenant(
     assert [peer.name for peer in state.peers.values()] == ["a1", "own", "a2", "a3", "a4"]
 
 
-def test_a_registration_pays_for_every_mapping_that_it_may_rewrite() -> None:
+def test_a_registration_is_charged_for_every_mapping_that_it_may_rewrite() -> None:
     """A group's holder can race two registrations, of which one seems to change no mapping."""
     network = fleet(1)
     prefixes = [f"10.66.{number}.0/24" for number in range(60)]
     spec = PeerSpec(tuple(map(tables.prefix, prefixes)), as_group=GroupSpec(bytes((192, 0, 2, 9))))
-    state = network.service.follower.tables
+    state = network.service.consumer.tables
     member = replace(state.peers[2], spec=replace(state.peers[2].spec, group=100))
     network.change(Peer(100, "g", b"", b"", ACME, spec), member)
     assert register(network, 2)
     network.change(*decide(state, commands.Hold(100, 2, 0)).rows)
-    with patch.object(LogGate, "pays") as pays:
+    with patch.object(LogGate, "try_charge") as try_charge:
         assert register(network, 2, nonce=2)
-    assert pays.call_args.args[0] > len(msgspec.msgpack.encode(list(state.mappings.values())))
+    assert try_charge.call_args.args[0] > len(msgspec.msgpack.encode(list(state.mappings.values())))
 
 
-def test_the_price_covers_the_bytes_of_the_entry_with_its_events() -> None:
+def test_the_charged_cost_covers_the_bytes_of_the_log_entry_with_its_events() -> None:
     driver = state_machine.Driver()
     driver.done(set_tenant(ACME, name=63 * "t"))
     hosts = [
@@ -274,9 +280,9 @@ def test_the_price_covers_the_bytes_of_the_entry_with_its_events() -> None:
         state_machine.register(1, 1, "fd66::1/128", tenant=ACME),
         commands.Revoke(hosts[0].name, ORIGIN, tenant=ACME),
     ):
-        price = log_share.price_of(command, decide(driver.machine.state, command).rows)
+        cost = log_share.cost_of(command, decide(driver.machine.state, command).rows)
         driver.done(command)
-        assert len(driver.entries[-1]) < price < 2 * len(driver.entries[-1])
+        assert len(driver.entries[-1]) < cost < 2 * len(driver.entries[-1])
 
 
 async def test_a_suspension_that_seems_to_change_nothing_is_confirmed_by_the_log(

@@ -11,7 +11,7 @@ from support.builders import tables
 from wgmap.protocol import parts
 from wgmap_cluster.responder import answers, backlog, lookups, notifier, outbox, registrations
 from wgmap_cluster.responder.limits import MAX_REQUEST_BYTES
-from wgmap_cluster.responder.shares import Room, TenantTime
+from wgmap_cluster.responder.shares import Quota, TenantTime
 from wgmap_cluster.responder.subscriptions import Subscriptions
 from wgmap_cluster.state import audit, quota, rows
 from wgmap_cluster.state.state import State
@@ -62,8 +62,8 @@ def audit_bytes() -> float:
             "a" * 39,
             tenant_name=name,
         )
-        (piece,) = rows.pack([row], 1 << 20)
-        state.put(*rows.unpack(piece))
+        (chunk,) = rows.pack([row], 1 << 20)
+        state.put(*rows.unpack(chunk))
 
     never_refused = 3 * quota.TENANT_PEERS  # Each is suspended, revoked and deleted.
     count = audit.TENANT_ROWS + never_refused + audit.MAX_CLONE_ROWS
@@ -71,7 +71,7 @@ def audit_bytes() -> float:
 
 
 def subscription_bytes() -> float:
-    table = Subscriptions(Room(1 << 20, 1 << 20))
+    table = Subscriptions(Quota(1 << 20, 1 << 20))
 
     def add_and_renew(number: int) -> None:
         for now in (float(number), number + 1.0):
@@ -121,21 +121,21 @@ def message_bytes() -> float:
 
 def cache_bytes() -> float:
     """Return the caches' shares, and for each peer the most that they fail to count."""
-    follower = network().service.follower
-    peers = follower.tables.peers
+    consumer = network().service.consumer
+    peers = consumer.tables.peers
     renewals = registrations.RenewalCache()
 
     def add(number: int) -> None:
-        verdict = follower.verdicts.about(peers[number], peers[number])
+        verdict = consumer.verdicts.about(peers[number], peers[number])
         assert verdict is not None
-        follower.answers.peer_records(number, verdict)
-        renewals.put(follower.tables, peers[number], b"", registrations.RenewalResult(b"", 0))
+        consumer.answers.peer_records(number, verdict)
+        renewals.put(consumer.tables, peers[number], b"", registrations.RenewalResult(b"", 0))
 
     counted = answers.TENANT_CACHED_BYTES + registrations.TENANT_CACHED_BYTES
     return counted + quota.TENANT_PEERS * entry_bytes(add)
 
 
-def test_the_default_shares_add_up_to_a_tenth_of_the_smallest_server() -> None:
+def test_the_default_memory_quotas_add_up_to_a_tenth_of_the_smallest_server() -> None:
     used = {
         "rows": quota.TENANT_BYTES,
         "audit": audit_bytes(),

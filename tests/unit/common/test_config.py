@@ -20,7 +20,7 @@ def test_arrays_of_plain_values_stay_on_one_line() -> None:
 
 
 @pytest.mark.parametrize("field", [Address6Field, Network6Field])
-def test_an_address_has_no_zone(field: type) -> None:
+def test_an_ipv6_address_with_a_zone_id_is_rejected(field: type) -> None:
     """A zone can be any text, and a server's control prefix is printed into the rules for nft."""
     with pytest.raises(ValueError, match="has a zone"):
         TypeAdapter(field).validate_python("fd77::%\nflush ruleset")

@@ -14,7 +14,7 @@ from wgmap.net import resolver
     "text",
     ["ms1", "ms1.example.:443", "192.0.2.1", "192.0.2.1:9", "2001:db8::1", "[2001:db8::1]:9"],
 )
-def test_an_endpoint_stays_as_it_was_given(text: str) -> None:
+def test_a_parsed_endpoint_is_formatted_as_its_original_text(text: str) -> None:
     assert str(HostPort.parse(text)) == text
 
 
@@ -22,16 +22,16 @@ def test_an_endpoint_stays_as_it_was_given(text: str) -> None:
     "text",
     ["", ":9", "ms1:", "ms1:0", "ms1:65536", "192.0.2.256", "224.0.0.1", "::", "a b", "a." * 70],
 )
-def test_a_wrong_endpoint_is_refused(text: str) -> None:
+def test_an_endpoint_with_an_invalid_host_or_port_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match=r"address|port"):
         HostPort.parse(text)
 
 
-async def test_the_system_resolves_names() -> None:
+async def test_lookup_resolves_localhost_with_the_system_resolver() -> None:
     assert ip_address("127.0.0.1") in await resolver.lookup("localhost")
 
 
-async def test_lookups_that_hang_are_neither_repeated_nor_unbounded() -> None:
+async def test_hanging_dns_lookups_are_not_repeated_and_their_concurrency_is_limited() -> None:
     started: list[str] = []
     answered: list[str] = []
     dns_is_back = asyncio.Event()

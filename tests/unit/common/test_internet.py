@@ -12,7 +12,7 @@ LOCAL6 = "::1", "::ffff:10.0.0.1", "64:ff9b::a00:1", "2002:a00:1::", "fd00:ec2::
 
 
 @pytest.mark.parametrize("text", [*PUBLIC, *LOCAL, *LOCAL6])
-def test_an_address_is_in_one_public_prefix_or_in_none(text: str) -> None:
+def test_a_public_address_is_in_exactly_one_public_prefix_and_others_in_none(text: str) -> None:
     address = ip_address(text)
     assert is_public(address) == (text in PUBLIC)
     assert sum(address in prefix for prefix in public_prefixes()) == (text in PUBLIC)

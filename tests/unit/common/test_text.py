@@ -19,7 +19,7 @@ def test_a_control_character_is_escaped_in_keys_and_values_at_any_depth(
     assert loads(data) == answer(ascii(control).strip("'"))
 
 
-def test_a_file_keeps_its_lines_and_a_description_its_script() -> None:
+def test_escaping_keeps_line_breaks_in_files_and_non_latin_letters_in_descriptions() -> None:
     honest = {"text": "[rules.a]\r\n\tfrom = []\n", "description": "Zoë\u200c  ☕"}
     assert loads(json.dumps(honest).encode()) == honest
     assert loads(json.dumps({"text": "a\rb\x1b\n"}).encode()) == {"text": "a\\rb\\x1b\n"}
@@ -28,12 +28,12 @@ def test_a_file_keeps_its_lines_and_a_description_its_script() -> None:
 @pytest.mark.parametrize(
     "data", ['"\x9b"'.encode("utf-16-le"), b"[" * 100_000], ids=["utf16", "deep"]
 )
-def test_json_that_cannot_be_checked_is_refused(data: bytes) -> None:
+def test_undecodable_or_too_deeply_nested_json_is_rejected(data: bytes) -> None:
     with pytest.raises(ValueError, match=r"decode|deeply"):
         loads(data)
 
 
-def test_a_message_can_draw_no_picture() -> None:
+def test_one_line_escapes_block_characters_and_truncates_long_messages() -> None:
     assert one_line("Zoë:\n █   \xa0 \x1b") == r"Zoë: \u2588 \x1b"
     assert one_line("\u3164\u9f98") == r"\u3164\u9f98"  # a blank and a dense letter
     line = one_line(f"failed {'#' * 10 * MAX_LINE} advice")

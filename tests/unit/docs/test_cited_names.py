@@ -7,12 +7,16 @@ import pytest
 
 from support.documents.pages import PAGES, ROOT
 
-FOLDERS = ("agent", "bench", "chaos", "cluster", "common", "deploy", "docs", "scripts", "tests")
-THERE = [path.relative_to(ROOT).parts for folder in FOLDERS for path in (ROOT / folder).rglob("*")]
+DIRECTORIES = ("agent", "bench", "chaos", "cluster", "common", "deploy", "docs", "scripts", "tests")
+THERE = [
+    path.relative_to(ROOT).parts
+    for directory in DIRECTORIES
+    for path in (ROOT / directory).rglob("*")
+]
 # A path may be relative to any directory, as in `raft/test_wal.py`.
 PATHS = {"/".join(parts[start:]) for parts in THERE for start in range(len(parts))}
 TESTS = "\n".join(path.read_text() for path in (ROOT / "tests").rglob("*.py"))
-_FILE = re.compile(rf"(?:{'|'.join(FOLDERS)})/[\w./-]+|[\w/-]+\.py")
+_FILE = re.compile(rf"(?:{'|'.join(DIRECTORIES)})/[\w./-]+|[\w/-]+\.py")
 _MODULE = re.compile(r"(wgmap_(?:agent|chaos|cluster)(?:\.[a-z_]+)+)")
 _TEST = re.compile(r"\btest_\w+(?!\w|\.py)")
 
@@ -32,11 +36,11 @@ def missing(text: str) -> list[str]:
 
 
 @pytest.mark.parametrize("path", PAGES, ids=lambda path: str(path.relative_to(ROOT)))
-def test_what_is_named_is_there(path: Path) -> None:
+def test_every_file_module_and_test_that_a_document_cites_exists(path: Path) -> None:
     assert not missing(path.read_text())
 
 
-def test_it_finds_what_is_gone() -> None:
+def test_the_check_detects_a_cited_name_that_does_not_exist() -> None:
     there = "`raft/wal.py`, `wgmap_cluster.log.raft`, `raft/test_defects.py::test_p4_...`"
     gone = "`cluster/wgmap_cluster/gone`, `wgmap_cluster.gone`, `raft/gone.py`, `test_gone`"
     assert missing(there) == []

@@ -53,7 +53,7 @@ def check(command: click.Command, words: list[str]) -> None:
 
 
 @pytest.mark.parametrize("path", PAGES, ids=lambda path: str(path.relative_to(ROOT)))
-def test_commands_are_commands(path: Path) -> None:
+def test_every_documented_command_and_option_exists(path: Path) -> None:
     for program, words in commands(path):
         cleaned = [word.strip("[](),.") for word in words]
         try:
@@ -62,14 +62,14 @@ def test_commands_are_commands(path: Path) -> None:
             pytest.fail(f"{path.name}: {program} {' '.join(words)}: {error}")
 
 
-def test_targets_are_targets() -> None:
+def test_every_documented_make_target_exists() -> None:
     targets = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.M))
     for path in PAGES:
         for inline, block in _MAKE.findall(path.read_text()):
             assert (inline or block) in targets, f"{path.name}: make {inline or block}"
 
 
-def test_it_finds_what_is_wrong() -> None:
+def test_the_check_detects_an_unknown_command_or_option() -> None:
     assert sum(len(list(commands(path))) for path in PAGES) > 80
     for words in (["peer", "revok", "x"], ["peer", "list", "--all"], ["stats"]):
         with pytest.raises(AssertionError):

@@ -7,7 +7,7 @@ import pytest
 from support.documents import pages
 from support.documents.pages import GUIDES, WORKSTATION, Step
 
-FOLLOWED = ("quickstart", "wg-quick", *GUIDES)
+FOLLOWED = ("start/quickstart", "deploy/wg-quick", *GUIDES)
 
 
 @pytest.mark.parametrize("name", FOLLOWED)
@@ -45,5 +45,7 @@ def test_a_block_is_split_into_hosts_commands_and_output() -> None:
         ("at 10.66.0.1", "at 10.66.0.2", None),
     ],
 )
-def test_output_is_compared(shown: str, printed: str, values: dict[str, str] | None) -> None:
+def test_printed_output_is_matched_against_the_output_that_a_guide_shows(
+    shown: str, printed: str, values: dict[str, str] | None
+) -> None:
     assert pages.compare(shown, printed) == values

@@ -15,7 +15,7 @@ ROOT = Path(__file__).resolve().parents[3]
 COUNTING = {"add", "count"}
 
 
-def test_the_references_are_what_the_code_says() -> None:
+def test_the_reference_pages_match_the_pages_generated_from_the_code() -> None:
     command = [sys.executable, str(ROOT / "scripts/reference.py"), "--check"]
     ended = subprocess.run(command, capture_output=True, text=True, check=False)
     assert ended.returncode == 0, ended.stderr
@@ -59,20 +59,20 @@ def check(counted: set[str], catalogue: Catalogue) -> None:
 
 
 @pytest.mark.parametrize(
-    ("folder", "catalogue", "least"),
+    ("directory", "catalogue", "least"),
     [("responder", server.RESPONDER, 25), ("replica", server.REPLICA, 5)],
 )
 def test_every_counter_of_a_server_is_described(
-    folder: str, catalogue: Catalogue, least: int
+    directory: str, catalogue: Catalogue, least: int
 ) -> None:
-    counted = counted_in(*(ROOT / "cluster/wgmap_cluster" / folder).glob("*.py"))
+    counted = counted_in(*(ROOT / "cluster/wgmap_cluster" / directory).glob("*.py"))
     assert len(counted) >= least
     if "registration.*" in counted:  # the outcomes of a registration
         counted = counted - {"registration.*"} | {"registration.outdated", "registration.unchanged"}
     check(counted, catalogue)
 
 
-def test_every_figure_of_the_log_is_described() -> None:
+def test_every_statistic_of_the_replicated_log_is_documented() -> None:
     counted = counted_in(*(ROOT / "cluster/wgmap_cluster/log/raft").glob("*.py"))
     assert "slow_fsyncs" in counted
     check(counted, server.RAFT)

@@ -1,4 +1,4 @@
-"""The bound on rights: without a quorum's confirmation they end after the maximum age (ADR 38).
+"""The maximum age of cached access rights: they expire unless a quorum confirms them (ADR 38).
 
 A ``Bound`` has one time, at which the oldest of its rights was last confirmed. Only an
 authoritative answer moves that time. It is saved, so rights that a run takes over from the kernel,
@@ -21,10 +21,13 @@ EXPIRED_FIX = "restore the quorum, or the path to it (wgmap-agent doctor); they 
 
 
 class Bound:
-    """The age of one kind of rights, and the only writer of its entry in ``Saved.ages``."""
+    """The time since a quorum confirmed the access rights of peers, or of devices.
+
+    It is the only writer of its entry in ``Saved.ages``.
+    """
 
     def __init__(self, context: Context, saved: Saved, subject: str) -> None:
-        """``subject`` says whose rights these are, in the saved state and in the problem."""
+        """Set up the age limit for the access rights of peers or devices, as ``subject`` says."""
         self._context = context
         self._saved = saved
         self._subject = subject
@@ -38,7 +41,7 @@ class Bound:
         self._reported_until = -NEVER
 
     def start(self, now: float) -> None:
-        """Continue from the age that a former run has saved."""
+        """Restore the age of the access rights from the state that the previous run saved."""
         self._context.problems.remove(self._problem)  # Problems outlive a reload.
         if not self.is_enforced:
             self._saved.ages = {}
@@ -53,19 +56,19 @@ class Bound:
         self._save(now)
 
     def confirm(self, at: float) -> None:
-        """Record that a quorum has confirmed all rights at this time, or later."""
+        """Record that a quorum has confirmed all access rights at this time, or later."""
         self.confirmed_at = max(self.confirmed_at, at)
 
     def has_expired(self, now: float) -> bool:
-        """Return whether a right that no authoritative answer has just given must be refused."""
+        """Return whether cached access rights exceed the maximum age, and must be refused."""
         return now >= self.confirmed_at + self.max_age_s
 
     def is_reported(self, now: float) -> bool:
-        """Return whether the operator is being told that the rights have expired."""
+        """Return whether ``wgmap-agent status`` reports that the access rights have expired."""
         return now < self._reported_until
 
     def save_and_report(self, now: float) -> None:
-        """Save the age if that is due, and add or remove the problem. Call it every few seconds."""
+        """Save the rights' age if due, and report or clear their expiry. Call every few seconds."""
         if not self.is_enforced:
             return
         has_advanced = self.confirmed_at >= self._saved_confirmed_at + SAVE_STEP_S
@@ -86,7 +89,7 @@ class Bound:
 
 
 def _elapsed_s(age: Age, wall_time: float, uptime_s: float) -> float:
-    """Return the time since an age was saved, by whichever clock says more; NEVER if none knows.
+    """Return the seconds since an age was saved: the larger of wall time and uptime, or NEVER.
 
     The time of day can be set back, and uptime omits the time before a reboot.
     """

@@ -1,4 +1,4 @@
-"""Gives up UDP flows to the map servers that are dead, while a new flow works (ADR 40).
+"""Recovers from stale NAT entries that blackhole the UDP flows to the map servers (ADR 40).
 
 A router that has redialled may keep its NAT entries with the former address for as long as packets
 use them. Retries from a fixed port then keep the fault alive. Silence alone does not show this, so
@@ -14,6 +14,9 @@ only the probes from the data port   They pause, so that the NAT forgets them. P
 ===================================  ======================================================
 
 So nothing changes while the servers are down, or a firewall admits only the configured ports.
+
+A neighbour who sees a probe can forge its answer. So a random port is given up for the configured
+one whenever the control tunnels are silent there and a trial gets no answer.
 """
 
 from wgmap.addresses import IPAddress
@@ -33,7 +36,7 @@ RANDOM_PORTS = range(61_000, 65_536)
 
 
 class DeadFlows:
-    """Sends trial probes while flows are silent, and acts on their answers."""
+    """Probes from a fresh UDP port while flows to the map servers are silent, to replace them."""
 
     def __init__(
         self,
@@ -52,13 +55,15 @@ class DeadFlows:
         self._discovery = discovery
         self._tls_fallback = tls_fallback
         self._port: int | None = None  # of the control interface, in its last dump
+        self._configured_port: int | None = None  # while the interface has a random one
+        self._is_trial_unanswered = False
         self._sources: dict[bytes, IPAddress] = {}  # of the last trial's probes, by nonce
         self._next_trial_at = -NEVER
         self._changes = 0  # of the port since a server was heard, for the backoff
         self._next_change_at = -NEVER
 
     def on_interface_dump(self, now: float, state: InterfaceState) -> None:
-        """Follow the control interface's port, and begin a trial if one is due."""
+        """Track the control interface's port, and send probes from a fresh port if they are due."""
         if self._port not in {None, state.listen_port}:
             self._servers.reset_tunnels(now)  # Otherwise the next handshake would wait up to 5 s.
             self._tls_fallback.replace_links(now)  # They deliver to the former port.
@@ -66,19 +71,24 @@ class DeadFlows:
         if not self._servers.is_alone:
             self._changes = 0
             self._next_change_at = -NEVER
+            self._is_trial_unanswered = False
         if not self._context.settings.changes_port or now < self._next_trial_at:
             return
         if self._needs_other_port(now):
+            if self._is_trial_unanswered and self._configured_port:
+                self._context.effects.listen_port = self._configured_port
+                self._configured_port = None
             self._begin_trial(now, self._attachment.underlay)
         elif not self._servers.is_alone and (silent := self._discovery.silent(now - SILENCE_S)):
             self._begin_trial(now, silent)
 
     def on_answer(self, now: float, data: bytes) -> None:
-        """Handle a datagram at the port of the trial probes. Anybody may have sent it."""
+        """Handle an untrusted datagram on the fresh UDP port from which trial probes were sent."""
         nonce = nat_probe.nonce_of(data)
         if nonce not in self._sources or nat_probe.read(data, nonce) is None:
             return
         source = self._sources.pop(nonce)
+        self._is_trial_unanswered = False
         timers = self._context.timers
         if not timers.is_set(self._conclude, source):
             self._discovery.retry(now, source)
@@ -97,6 +107,7 @@ class DeadFlows:
     def _begin_trial(self, now: float, sources: tuple[IPAddress, ...]) -> None:
         rng = self._context.rng
         self._next_trial_at = now + SELDOM_S * rng.uniform(0.8, 1.0)
+        self._is_trial_unanswered = True
         self._sources = {}
         for server in self._servers.all:
             endpoints = (server.endpoint, *server.candidates) if server.endpoint else ()
@@ -111,9 +122,14 @@ class DeadFlows:
                     self._context.replies.trial_probes.append(probe)
 
     def _conclude(self, now: float, source: IPAddress) -> None:
-        """Give up the flows that are still silent, although a new one from ``source`` works."""
+        """Replace the silent UDP flows to the map servers, after a probe from a new port worked.
+
+        The control interface moves to a random port, or else the NAT probes from ``source`` pause
+        so that the NAT forgets their entry.
+        """
         rng = self._context.rng
         if self._needs_other_port(now):
+            self._configured_port = self._configured_port or self._port
             self._context.effects.listen_port = rng.choice(RANDOM_PORTS)
             # No port helps a host that was revoked.
             self._next_change_at = now + backoff(GRACE_S, IDLE_INTERVAL_S, self._changes, rng)

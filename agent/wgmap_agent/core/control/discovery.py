@@ -1,4 +1,4 @@
-"""Discovers the endpoints at which others reach this host, by probing the map servers.
+"""NAT discovery: learns this host's public endpoints by probing the map servers, like STUN.
 
 Nothing is inferred from an address range. After a move, the agent sends a probe from each of its
 addresses to each server's endpoints in that family (``wgmap.protocol.nat_probe``). An answer names
@@ -45,7 +45,7 @@ DEFAULT_WEIGHT = 100
 
 
 class AddressState(Enum):
-    """The progress of discovery for one of the host's addresses."""
+    """The state of NAT discovery for one of the host's underlay addresses."""
 
     PROBING = auto()
     STABLE = auto()
@@ -53,7 +53,7 @@ class AddressState(Enum):
 
 
 class Observation(NamedTuple):
-    """A server's last answer to a probe from one address."""
+    """A map server's last answer to a NAT probe from one of our addresses."""
 
     proof: Proof
     received_at: float
@@ -66,14 +66,14 @@ class OwnAddress:
     address: IPAddress
     state: AddressState = AddressState.PROBING
     retries: int = 0
-    probing_since: float = NEVER  # without an answer
+    probing_since: float = NEVER  # the start of the unanswered probes
     paused_until: float = -NEVER  # Until then it sends no probes, unless no server is heard.
     endpoint: Endpoint | None = None  # the public one; None until a server has answered
     observations: dict[Server, Observation] = field(default_factory=dict)
 
 
 class ProbePath(NamedTuple):
-    """The way of a probe: from one of our addresses to one endpoint of a server."""
+    """The path of a NAT probe: from one of our addresses to one endpoint of a map server."""
 
     source: OwnAddress
     server: Server
@@ -82,11 +82,11 @@ class ProbePath(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class EndpointsDiscovered(CoreEvent):
-    """Discovery after a move has ended, or a public endpoint has changed since."""
+    """Event: NAT discovery after an address change has ended, or a public endpoint has changed."""
 
 
 class Discovery:
-    """Probes the map servers, and keeps the public endpoints and their cookies."""
+    """Sends NAT probes to the map servers, and stores our public endpoints and their cookies."""
 
     def __init__(
         self, context: Context, identity: Identity, attachment: Attachment, servers: Servers
@@ -106,7 +106,7 @@ class Discovery:
 
     @property
     def is_discovering(self) -> bool:
-        """Whether the host has moved, and ``EndpointsDiscovered`` is still to come."""
+        """Whether NAT discovery is still running after a start or an address change."""
         return self._timers.is_set(self._finish)
 
     def endpoints(self) -> dict[IPAddress, Endpoint]:
@@ -126,7 +126,10 @@ class Discovery:
         return endpoints
 
     def proof(self, now: float, address: IPAddress, server: Server) -> Proof | None:
-        """Return a server's unexpired proof for an own address, if there is one."""
+        """Return a server's unexpired cookie for one of our addresses, or None.
+
+        The cookie proves that the server has seen the address's public endpoint in a NAT probe.
+        """
         own = self._addresses.get(address)
         observation = own.observations.get(server) if own else None
         if observation is None or now - observation.received_at > COOKIE_LIFETIME_S:
@@ -134,7 +137,10 @@ class Discovery:
         return observation.proof
 
     def silent(self, since: float) -> tuple[IPAddress, ...]:
-        """Return the addresses that have been probing in vain ``since`` then, except spare ones."""
+        """Return our addresses whose NAT probes have been unanswered since the given time.
+
+        An address that has no public endpoint is left out if another address has one.
+        """
         return tuple(
             own.address
             for own in self._addresses.values()
@@ -147,7 +153,7 @@ class Discovery:
     # ---------------------------------------------------------------------------------- events
 
     def on_move(self, now: float) -> None:
-        """Probe from all addresses, at the start and after they have changed.
+        """Send NAT probes from all underlay addresses, at startup and after they have changed.
 
         An address that the host still has keeps its endpoint until an answer says otherwise.
         """
@@ -172,7 +178,7 @@ class Discovery:
             self._finish(now)
 
     def on_answer(self, now: float, data: bytes) -> None:
-        """Handle a datagram on the data port that has the type of an answer to a probe."""
+        """Handle a map server's answer to a NAT probe, and record the public endpoint in it."""
         nonce = nat_probe.nonce_of(data)
         reflection = nat_probe.read(data, nonce)
         if reflection is None or nonce not in self._paths_by_nonce:
@@ -198,7 +204,7 @@ class Discovery:
             self._finish_when_ready(now, is_new=is_new)
 
     def on_registered(self, stored: Collection[Endpoint]) -> None:
-        """Continue with the stored endpoints, if the servers saw different ones."""
+        """Where map servers saw different public endpoints, adopt the one that was registered."""
         for own in self._addresses.values():
             seen = (observation.proof.endpoint for observation in own.observations.values())
             if own.endpoint not in stored:
@@ -208,12 +214,12 @@ class Discovery:
         self._update_attachment()
 
     def on_peer_silent(self, now: float) -> None:
-        """Check the NAT, if there may be one: it may have restarted, with another address."""
+        """Recheck our NAT binding after a peer went silent: the NAT may have a new address."""
         if self._attachment.outside is not None or not self.endpoints():
             self._timers.call_at(now, self._check_nat)  # once for all tunnels of an interface dump
 
     def on_servers_changed(self, now: float) -> None:
-        """Retry soon from addresses without an answer: a server or an endpoint may be new."""
+        """Repeat unanswered NAT probes soon, because a server or its endpoint may be new."""
         for own in self._addresses.values():
             if own.state is AddressState.PROBING:
                 own.retries = 0
@@ -225,13 +231,13 @@ class Discovery:
             self._send_probes(now, own, [server])
 
     def renew_cookies(self, now: float) -> None:
-        """Probe all servers again from the addresses that have an endpoint."""
+        """Get fresh cookies: probe all servers from the addresses that have a public endpoint."""
         for own in self._addresses.values():
             if own.endpoint is not None:
                 self._start_probing(now, own, self._servers.all)
 
     def rediscover(self, now: float, rejected: Collection[Endpoint]) -> None:
-        """Forget endpoints that a server has not accepted. Their next answers count as changes."""
+        """Forget public endpoints that a server has rejected, so that they are discovered anew."""
         for own in self._addresses.values():
             if own.endpoint in rejected:
                 own.endpoint = None
@@ -239,13 +245,13 @@ class Discovery:
                 self._start_probing(now, own, self._servers.all)
 
     def retry(self, now: float, address: IPAddress) -> None:
-        """Probe again from an address that awaits an answer, despite its backoff."""
+        """Repeat the unanswered NAT probes from an own address now, despite their backoff."""
         own = self._addresses.get(address)
         if own is not None and own.state is AddressState.PROBING:
             self._start_probing(now, own, self._servers.all)
 
     def pause(self, now: float, address: IPAddress) -> None:
-        """Send no probes from an own address until a NAT has forgotten their flows."""
+        """Send no probes from an own address until the NAT's entries for them have timed out."""
         self._addresses[address].paused_until = now + IDLE_INTERVAL_S
 
     # ----------------------------------------------------------------------------- one address
@@ -285,7 +291,7 @@ class Discovery:
         self._timers.call_at(now + wait_s, self._on_timer, own)
 
     def _witness(self, now: float, own: OwnAddress) -> list[Server]:
-        """Return the most preferred server that saw the address's endpoint, as a list."""
+        """Return the best server that observed an address's public endpoint, as a list."""
         for server in self._servers.order(now):
             observation = own.observations.get(server)
             if observation is not None and observation.proof.endpoint == own.endpoint:
@@ -299,7 +305,7 @@ class Discovery:
                 self._start_probing(now, own, self._witness(now, own))
 
     def _change_endpoint(self, now: float, own: OwnAddress, server: Server) -> None:
-        """Use the endpoint that a server has just seen. Other servers' answers are outdated."""
+        """Adopt the public endpoint that a server has just observed; drop older observations."""
         previous = self.endpoints()
         observation = own.observations[server]
         if own.endpoint is not None:  # The registration may need the other servers' cookies too.
@@ -335,11 +341,11 @@ class Discovery:
     # --------------------------------------------------------------------------- all addresses
 
     def _finish_when_ready(self, now: float, *, is_new: bool) -> None:
-        """End discovery after an answer, or shorten it. ``is_new``: the address had no endpoint.
+        """End NAT discovery, or shorten its timeout, after an answer to a probe.
 
-        After a move, traffic waits for the first new endpoint, and later ones follow in another
-        registration. Otherwise the remaining addresses get as long again as this answer took, so
-        that a restart does not take a working endpoint from the mapping.
+        ``is_new`` means an address's first answer. After a move that ends discovery, because
+        traffic is waiting. Otherwise the remaining addresses get as long again as this answer took,
+        so that a restart does not take a working endpoint from the mapping.
         """
         is_complete = all(path.source.state is not AddressState.PROBING for path in self._salts)
         if is_complete or (is_new and not self._is_starting):

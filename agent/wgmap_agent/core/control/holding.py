@@ -1,8 +1,8 @@
-"""A member's part in deciding who holds its group's prefixes (``wgmap.protocol.holding``, ADR 26).
+"""Active/standby election in a group: a member's heartbeats and its claims to the prefixes.
 
 With a floating address, a member takes the prefixes as its own exactly while it has that address,
 even without a map server. It claims them at once when the address arrives. After that it claims
-only free prefixes, so two members with the address do not take turns, and whichever keeps the
+only free prefixes, so two members with the address do not flap, and whichever keeps the
 address gets them in the end.
 
 Without an address, a member has the prefixes while the servers last said so. One that cannot
@@ -14,7 +14,7 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from wgmap.protocol import holding
-from wgmap.protocol.holding import HEARTBEAT_S, RECENT_S, SILENCE_S, Claim, Heartbeat, Standing
+from wgmap.protocol.holding import HEARTBEAT_S, RECENT_S, SILENCE_S, Claim, Heartbeat, HolderStatus
 from wgmap_agent.core.context import Context
 from wgmap_agent.core.control.servers import Servers
 from wgmap_agent.core.events import HoldingChanged
@@ -33,12 +33,15 @@ NO_HOLDER_FIX = "see `wgmap group show`: the group may be suspended, or no membe
 
 
 class _Answer(NamedTuple):
-    standing: Standing
+    standing: HolderStatus
     received_at: float
 
 
 class Holding:
-    """Sends the heartbeats and the claims, and sets ``Saved.is_holder`` and ``Attachment.held``."""
+    """Sends a group member's heartbeats, and claims the group's prefixes at a failover.
+
+    It is the only writer of ``Saved.is_holder`` and ``Attachment.held``.
+    """
 
     def __init__(
         self, context: Context, group: Group, saved: Saved, attachment: Attachment, servers: Servers
@@ -57,14 +60,14 @@ class Holding:
         self._is_displaced = False  # We have the address, but another member took the prefixes.
 
     def start(self, now: float) -> None:
-        """Continue where the former run has ended, so that an address that it had is not new."""
+        """Restore the previous run's holder state, so that a restart is no failover."""
         if self._saved.is_holder:
             self._address_since = now
             self._attachment.held = self._group.prefixes
         self._context.timers.call_at(now, self._beat)
 
     def on_address(self, now: float, *, has_address: bool) -> None:
-        """Process the presence of the floating address on this host."""
+        """Become the holder when the group's floating (VRRP) address arrives; stop when it goes."""
         if self._group.address is None or has_address == self._is_ready:
             return
         self._address_since = now if has_address else NEVER
@@ -80,16 +83,16 @@ class Holding:
         self._can_serve = can_serve
 
     def is_heard(self, now: float) -> bool:
-        """Return whether a server has answered the last heartbeats."""
+        """Return whether a map server has answered this member's last heartbeats."""
         return bool(self._recent(now))
 
     def on_message(self, now: float, source: IPv6Address, data: bytes) -> None:
-        """Process a datagram that starts with ``holding.MESSAGE``."""
+        """Process a map server's answer to a heartbeat or a claim (``holding.MESSAGE``)."""
         if source not in self._addresses():
             self._context.counters["datagram_unknown_source"] += 1
             return
         try:
-            self._answers[source] = _Answer(holding.decode_standing(data), now)
+            self._answers[source] = _Answer(holding.decode_holder_status(data), now)
         except ValueError:
             self._context.counters["datagram_malformed"] += 1
             return
@@ -124,21 +127,22 @@ class Holding:
 
     @property
     def _is_ready(self) -> bool:
-        if self._group.address:  # Both directions follow the address, so its mover has to decide.
+        # Traffic in both directions follows the address, so VRRP or the like must decide.
+        if self._group.address:
             return self._address_since < NEVER
         return self._group.is_complete and self._can_serve
 
     def _addresses(self) -> list[IPv6Address]:
         return sorted(server.info.control_address for server in self._servers.all)
 
-    def _recent(self, now: float, max_age_s: float = RECENT_S) -> dict[IPv6Address, Standing]:
+    def _recent(self, now: float, max_age_s: float = RECENT_S) -> dict[IPv6Address, HolderStatus]:
         return {
             address: answer.standing
             for address, answer in self._answers.items()
             if now - answer.received_at <= max_age_s
         }
 
-    def _newest(self, now: float) -> Standing | None:
+    def _newest(self, now: float) -> HolderStatus | None:
         return max(self._recent(now).values(), key=attrgetter("index"), default=None)
 
     def _set_holder(self, *, is_holder: bool) -> None:
@@ -153,7 +157,7 @@ class Holding:
         self._context.replies.datagrams += [(address, datagram) for address in self._addresses()]
 
     def _claim(self, now: float) -> None:
-        """Claim the prefixes if that is due. Each attempt goes to the next server that answers."""
+        """Claim the group's prefixes if that is due. Attempts rotate among responsive servers."""
         if not self._is_ready or now - self._claimed_at < CLAIM_INTERVAL_S:
             return
         if self._is_address_new:
@@ -170,7 +174,7 @@ class Holding:
         self._context.replies.datagrams.append((server, holding.encode(Heartbeat(True, claim))))
 
     def _witnesses(self, now: float) -> list[IPv6Address]:
-        """Return the servers that call the prefixes free, if there are enough of them."""
+        """Return the map servers that miss the holder's heartbeats, if enough do for a takeover."""
         newest = self._newest(now)
         if newest is None or newest.is_yours:
             return []
@@ -184,8 +188,8 @@ class Holding:
         is_long = all(silences.get(address, 0.0) >= MINORITY_SILENCE_S for address in answers)
         return sorted(silences) if is_majority or is_long else []
 
-    def _report_problems(self, now: float, newest: Standing) -> None:
-        """Report a split brain or a missing holder. Both end by themselves without new reports."""
+    def _report_problems(self, now: float, newest: HolderStatus) -> None:
+        """Report a split brain or a missing holder in status. The reports expire unless renewed."""
         group = self._group
         problems = self._context.problems
         # After a failover, the servers remember the former holder's last heartbeat for a while.

@@ -21,7 +21,7 @@ _Identifier: TypeAlias = PublicKey | PeerId | IPNetwork  # Each belongs to at mo
 
 
 class KnownPeers:
-    """The only writer of ``Saved.peers``, which lists the newest entry first.
+    """The cache of peers' mappings, and the only writer of ``Saved.peers`` (newest entry first).
 
     Saved entries expire at a wall time, because they outlive the process. All arguments and
     results use the core's clock. A change finds its entries by an index, and only copies the
@@ -38,11 +38,11 @@ class KnownPeers:
             self._insert(entry)
 
     def all(self, now: float) -> list[Mapping]:
-        """Return the entries that have not expired."""
+        """Return the cached mappings of peers that have not expired."""
         return [self._restore(peer) for peer in self._saved.peers if self._is_valid(now, peer)]
 
     def longest_match(self, now: float, address: IPAddress) -> Mapping | None:
-        """Return the unexpired entry with the longest prefix that contains an address."""
+        """Return the unexpired cached mapping with the longest prefix that contains an address."""
         best_peer = None
         best_length = -1
         for peer in self._saved.peers:
@@ -77,19 +77,19 @@ class KnownPeers:
         self._save()
 
     def set_rights(self, held: Mapping, new: Mapping) -> None:
-        """Replace grants and role of a mapping's peer, whose entry may have a former key."""
+        """Update a cached peer's grants and exit role, even if it is cached under a former key."""
         for key in self._find([held.key, held.peer_id]):
             self._entries[key] = replace(self._entries[key], grants=new.grants, is_exit=new.is_exit)
             self._save()
 
     def clear(self) -> None:
-        """Remove all peers."""
+        """Empty the cache of known peers."""
         self._entries.clear()
         self._index.clear()
         self._save()
 
     def remove_if(self, is_refused: Callable[[Mapping], bool]) -> None:
-        """Remove the peers for which a test is true."""
+        """Remove the cached peers that match a predicate."""
         self._remove([peer.key for peer in self._saved.peers if is_refused(peer)])
 
     def remove_key(self, key: PublicKey) -> None:
@@ -106,17 +106,17 @@ class KnownPeers:
         self._remove(update.revoked | update.denied | withdrawn)
 
     def remove_outdated(self, mapping: Mapping) -> None:
-        """Remove the entry of a mapping's peer if it has a prefix that the peer has lost."""
+        """Remove a peer's cache entry if that has a prefix which the peer's new mapping lacks."""
         for key in self._find([mapping.key, mapping.peer_id]):
             if not self._entries[key].prefixes.keys() <= mapping.prefixes.keys():
                 self._remove([key])
 
     def _find(self, identifiers: Iterable[_Identifier]) -> set[PublicKey]:
-        """Return the keys of the entries that have any of the identifiers."""
+        """Return the data keys of the cached peers that have any of these keys, IDs or prefixes."""
         return {self._index[identifier] for identifier in identifiers if identifier in self._index}
 
     def _remove(self, identifiers: Iterable[_Identifier]) -> None:
-        """Delete the entries that have any of the identifiers, and save the others."""
+        """Delete the cached peers that have any of these keys, IDs or prefixes; save the rest."""
         keys = self._find(identifiers)
         for key in keys:
             self._delete(key)
@@ -148,7 +148,7 @@ class KnownPeers:
 
 
 def _identifiers(entry: Mapping) -> list[_Identifier]:
-    """Return an entry's key, its prefixes, and its peer ID if that is known."""
+    """Return the values by which a cached peer is indexed: key, prefixes and peer ID, if known."""
     identifiers: list[_Identifier] = [entry.key, *entry.prefixes]
     if entry.peer_id:
         identifiers.append(entry.peer_id)

@@ -29,7 +29,7 @@ class _Template(NamedTuple):
 
 
 class RequestEncoder:
-    """Encodes Map-Requests for one identity."""
+    """Encodes this host's Map-Requests."""
 
     def __init__(self, identity: Identity) -> None:
         self._identity = identity
@@ -38,7 +38,7 @@ class RequestEncoder:
             self.encode(host, Purpose.CONTACT << SEQUENCE_BITS)
 
     def encode(self, prefix: IPNetwork, nonce: int) -> bytes:
-        """Return the datagram of ``build``'s message."""
+        """Return the bytes of a Map-Request for a prefix, filled in from a cached template."""
         address = prefix.network_address.packed
         kind = len(address), prefix.prefixlen, purpose_of(nonce)
         template = self._templates.get(kind)

@@ -1,4 +1,4 @@
-"""Contacts that begin with the DNS query for a peer's name, before any packet (ADR 30).
+"""Tunnel setups (contacts) that begin with the DNS query for a peer, before any packet (ADR 30).
 
 The query carries the contact's nonce, and the server treats it as a lookup too. That lookup has no
 timer and no retry: without its Map-Reply, the first packet causes an ordinary one.
@@ -22,7 +22,7 @@ class _Awaited(NamedTuple):
 
 
 class NameContacts:
-    """Issues the nonces for queries, and recognises their Map-Replies."""
+    """Issues the nonces for DNS queries that double as lookups, and matches their Map-Replies."""
 
     def __init__(self, context: Context, lookups: Lookups, nonces: Nonces) -> None:
         self._context = context
@@ -32,7 +32,10 @@ class NameContacts:
         self._by_nonce = BoundedDict[int, _Awaited](MAX_AWAITED)
 
     def begin(self, now: float, name: str) -> int | None:
-        """Return the nonce for a name's query, or None if one is under way or a limit is hit."""
+        """Return a nonce that makes a DNS query for a peer also start the tunnel setup.
+
+        Returns None if such a query is already pending, or if a rate limit is hit.
+        """
         former = self._by_name.get(name)
         if former and now < former.asked_at + SAME_CONTACT_S:
             return None
@@ -46,7 +49,7 @@ class NameContacts:
         return nonce
 
     def accept(self, now: float, reply: MapReply) -> float | None:
-        """End the wait for a reply; return its query's time if it was awaited and has authority."""
+        """Match a Map-Reply to its DNS query; return the query's time if it is authoritative."""
         awaited = self._by_nonce.pop(reply.nonce, None)
         if awaited is None:
             return None

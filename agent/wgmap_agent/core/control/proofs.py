@@ -1,8 +1,9 @@
-"""Verifies the proofs in records, in a signed tenant, within each peer's share of the processor.
+"""Verifies peers' certificates and key signatures in a signed tenant, with a per-peer rate limit.
 
-A verification costs several times as much as the rest of a message, and a peer can register one
-proof after another. So the verdict on each peer's last proof is kept, and its new proofs are paced.
-A proof beyond the limit is rejected, not ignored: its record may take a right away from the peer.
+A verification costs several times as much CPU as the rest of a message, and a peer can register one
+proof after another. So the result for each peer's last proof is cached, and its new proofs are
+rate-limited. A proof beyond the limit is rejected, not ignored: its record may take a right away
+from the peer.
 """
 
 from typing import NamedTuple
@@ -23,7 +24,7 @@ class _Checked(NamedTuple):
 
 
 class Proofs:
-    """The verdicts on the peers' proofs."""
+    """Verifies each peer's proof (certificate and key signature), and caches the result."""
 
     def __init__(self, context: Context, trust: Trust) -> None:
         self._counters = context.counters
@@ -32,7 +33,10 @@ class Proofs:
         self._last = BoundedDict[int, _Checked](context.settings.max_tunnels)  # by peer ID
 
     def judge(self, now: float, peer_id: int, proof: bytes, key: bytes) -> Certified | Reason:
-        """Return the certificate of a peer's data key, or the reason for rejecting the peer."""
+        """Verify a peer's certificate and its signature of its data key.
+
+        Returns the certificate, or the reason for rejecting the peer.
+        """
         last = self._last.pop(peer_id, None)
         if last is None or last.proof != proof or last.key != key:
             if not self._limit.allows(peer_id, now):

@@ -39,7 +39,7 @@ from wgmap_agent.core.types import (
 )
 
 DYNAMIC_PORTS = range(49152, 65536)  # assigned to no service (RFC 6335, section 6)
-MAX_ENDPOINTS = 8  # of a peer
+MAX_ENDPOINTS = 8  # per peer
 MAX_REVOKED = 4096  # peer IDs that are remembered; the oldest is evicted
 UNUSABLE = 255  # the priority of a locator that must not be used (RFC 9301, section 5.4)
 _NO_KEY = bytes(KEY_BYTES)  # No peer has this key.
@@ -50,17 +50,18 @@ _BY_PRIORITY = attrgetter("priority")
 
 @dataclass(slots=True)
 class MappingUpdate:
-    """The accepted content of one message."""
+    """The validated mappings, withdrawals and revocations of one Map-Reply or Map-Notify."""
 
     mappings: list[Mapping] = field(default_factory=list)  # one for each peer
     withdrawals: list[Withdrawal] = field(default_factory=list)
     revoked: set[int] = field(default_factory=set)  # peer IDs
-    denied: set[int] = field(default_factory=set)  # the same, of peers that may be allowed again
+    # IDs of peers that are denied now, but may be allowed again
+    denied: set[int] = field(default_factory=set)
     refusal: Refusal | None = None  # the ICMP error for senders, if there is a negative record
 
 
 class RecordReader:
-    """Validates records for one agent. It is the only writer of the saved revocations."""
+    """Validates LISP mapping records. It is the only writer of the saved revocations."""
 
     def __init__(
         self, context: Context, identity: Identity, saved: Saved, attachment: Attachment
@@ -114,11 +115,11 @@ class RecordReader:
         return update
 
     def needs_proof(self, records: Sequence[Record]) -> bool:
-        """Return whether one peer's records have a key for ``rejection`` to judge."""
+        """Return whether a peer's records have a data key whose certificate must be verified."""
         return bool(self._proofs and records and self._usable_locators(records[0].locators))
 
     def rejection(self, now: float, records: Sequence[Record]) -> Reason | None:
-        """Return the reason why one peer's records, or some of them, lack a valid proof."""
+        """Return why a peer's certificate or key signature fails for its records, or None."""
         locators = self._usable_locators(records[0].locators) if records else []
         verdict = self._judge(now, records[0], locators) if locators else None
         if not isinstance(verdict, Certified):
@@ -127,9 +128,10 @@ class RecordReader:
         return None if is_certified else Reason.UNCERTIFIED_PREFIX
 
     def on_sync_token(self, token: SyncToken) -> None:
-        """Advance the number up to which all revocations are known, if the token leaves no gap.
+        """Record from a server's sync token up to which number we have received all revocations.
 
-        The token's message had the revocations after ``token.since``, up to ``token.number``.
+        The token's message had the revocations after ``token.since``, up to ``token.number``. If
+        earlier ones are missing, the recorded number stays.
         """
         known = self._saved.revocation
         if known is None or token.since == token.number < known:
@@ -184,7 +186,7 @@ class RecordReader:
         )
 
     def _has_nat(self, locators: list[Locator]) -> bool:
-        """Return ``Mapping.has_nat`` for a peer's usable locators, of which the relay is last."""
+        """Return whether a peer counts as behind a NAT, given its locators (the relay last)."""
         last = locators[-1]
         if self._is_relay(last) and (last.weight or len(locators) == 1):
             return True
@@ -204,7 +206,10 @@ class RecordReader:
     def _judge(
         self, now: float, first: Record, locators: list[Locator]
     ) -> Certified | Reason | None:
-        """Return the verdict on the proof in a peer's first record; None in an unsigned tenant."""
+        """Verify the certificate and key signature in a peer's first record.
+
+        Returns the certificate, the reason for a rejection, or None in an unsigned tenant.
+        """
         if self._proofs is None:
             return None
         return self._proofs.judge(now, first.peer_id, first.proof, locators[0].key or _NO_KEY)
@@ -247,9 +252,9 @@ class RecordReader:
         return self._attachment.is_relay(locator.address)
 
     def _is_valid_endpoint(self, address: IPAddress) -> bool:
-        """Return whether a tunnel can lead to an address: it is unicast, and not this host's.
+        """Return whether an address is a valid tunnel endpoint: unicast, and not this host's.
 
-        It may lie in the overlay, because the tunnels' mark keeps their packets out of that.
+        It may lie in the overlay, because the fwmark keeps the tunnels' packets out of the overlay.
         """
         is_own = (
             address in self._attachment.underlay or host_prefix(address) in self._identity.prefixes
@@ -298,7 +303,7 @@ def _grants(records: Iterable[Record]) -> dict[IPNetwork, str]:
 
 
 def is_confirmed(records: Collection[Record]) -> bool:
-    """Return whether there are records, and all of them are authoritative."""
+    """Return whether a list of mapping records is not empty, and all of them are authoritative."""
     for record in records:
         if not record.authoritative:
             return False
@@ -331,7 +336,7 @@ def order_endpoints(locators: list[Locator], chooser: IPAddress) -> tuple[Endpoi
 
 
 def _rendezvous_score(locator: Locator, chooser: IPAddress) -> float:
-    """Return a score that is the highest for a share of choosers in proportion to the weight."""
+    """Return a locator's weighted rendezvous hash: it wins in proportion to its weight."""
     digest = hashlib.sha256(chooser.packed + locator.address.packed + locator.port.to_bytes(2))
     uniform = (int.from_bytes(digest.digest()[:8]) + 1) / 2**64  # in (0, 1]
     return math.log(uniform) / (locator.weight or _MIN_WEIGHT)

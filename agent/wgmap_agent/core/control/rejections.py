@@ -1,4 +1,4 @@
-"""The records that were recently rejected for their proofs, as ``wgmap-agent status`` shows them.
+"""Peers' records recently rejected for an invalid certificate or signature, for status output.
 
 A rejection is a problem only if it has stopped a packet of this host. Otherwise it is a note, or
 any unsigned peer could make this host unhealthy by contacting it.
@@ -25,13 +25,16 @@ class _Rejection:
 
 
 class Rejections:
-    """The last rejection of each prefix. The name in such a record proves nothing."""
+    """Each prefix's last record with an invalid certificate or signature, for status output.
+
+    The peer name in such a record is unverified.
+    """
 
     def __init__(self) -> None:
         self._by_prefix = BoundedDict[IPNetwork, _Rejection](MAX_REJECTIONS)
 
     def on_rejected(self, now: float, prefix: IPNetwork, reason: Reason) -> None:
-        """Remember a rejected record."""
+        """Remember a mapping record whose certificate or key signature was rejected."""
         rejection = self._by_prefix.get(prefix)
         if rejection is None or now > rejection.last_at + SHOWN_S:
             rejection = _Rejection(reason, now, now)
@@ -40,17 +43,17 @@ class Rejections:
         self._by_prefix[prefix] = rejection
 
     def on_accepted(self, prefix: IPNetwork) -> None:
-        """Forget the rejection of a prefix that now has a valid proof."""
+        """Forget the rejection of a prefix whose record now has a valid certificate."""
         self._by_prefix.pop(prefix, None)
 
     def on_packet_stopped(self, now: float, destination: IPAddress) -> None:
-        """Process a lookup that has left this host's packets without a tunnel."""
+        """Record that a packet was dropped because its destination's certificate was rejected."""
         for prefix, rejection in self._recent(now):
             if destination in prefix:
                 rejection.stopped_packet_at = now
 
     def problems(self, now: float) -> Iterator[Problem]:
-        """Yield the rejections that have stopped packets."""
+        """Yield a status problem for each peer whose rejected certificate has cost us packets."""
         for prefix, rejection in self._recent(now):
             if now <= rejection.stopped_packet_at + SHOWN_S:
                 peer = _label(prefix)
@@ -58,7 +61,7 @@ class Rejections:
                 yield Problem(what, now - rejection.first_at, rejection.reason.remedy, peer)
 
     def notes(self, now: float) -> Iterator[Note]:
-        """Yield the other rejections."""
+        """Yield a status note for each peer whose rejected certificate has cost us no packets."""
         for prefix, rejection in self._recent(now):
             if now > rejection.stopped_packet_at + SHOWN_S:
                 what = f"{_label(prefix)} is rejected, as {rejection.reason.explanation}"

@@ -1,4 +1,4 @@
-"""The schedule of requests to the map servers: their recipients and their timeouts (ADR 9).
+"""The retry schedule of requests to the map servers: server selection and timeouts (ADR 9).
 
 Lookups, names, reports, and a gateway's queries and polls share it, and with it the measured round
 trips. Each of them keeps its own messages and timers, and decides when to give up.
@@ -28,7 +28,7 @@ MAX_BACKOFF_FACTOR = 20  # the longest interval between retries, in ``Settings.l
 
 @dataclass(slots=True)
 class Attempts:
-    """The copies of one request that were sent so far."""
+    """The transmissions of one request so far: to which map servers, and when."""
 
     needs_leader: bool = False  # The server consults the leader before it answers.
     has_priority: bool = False  # The server answers it quickly even in an overload.
@@ -39,14 +39,14 @@ class Attempts:
     is_answered: bool = False
 
     def add(self, now: float, server: Server) -> None:
-        """Record a copy to a server."""
+        """Record one transmission of the request to a map server."""
         self.copies[server] += 1
         self.asked_at.setdefault(server, now)
         self.last_asked_at[server] = now
 
 
 class RetrySchedule:
-    """Names the next servers and the next deadline of a request, and learns from its answer."""
+    """Chooses the map servers and the timeout for a request's next attempt, and tracks overload."""
 
     def __init__(self, context: Context, servers: Servers) -> None:
         self._settings = context.settings
@@ -56,7 +56,7 @@ class RetrySchedule:
 
     @property
     def is_overloaded(self) -> bool:
-        """Whether the first reply to the last request was slow."""
+        """Whether the map servers seem overloaded: the first reply to the last request was slow."""
         return self._overload_delay_s > 0
 
     def attempt(self, now: float, attempts: Attempts) -> list[IPv6Address]:
@@ -70,13 +70,13 @@ class RetrySchedule:
         return [server.info.control_address for server in servers]
 
     def first(self, now: float, wanted: list[Server]) -> list[Server]:
-        """Return the recipients of a first attempt. Without a known round trip, those are all."""
+        """Return the servers for a request's first attempt: all of them while no RTT is known."""
         if wanted[0].rtt is None and not self.is_overloaded:
             return list(dict.fromkeys((*wanted, *self.servers.order(now))))
         return wanted
 
     def retry(self, now: float, attempts: Attempts) -> list[Server]:
-        """Count a timeout, and return the recipients of the hedge or, after that, of a repeat."""
+        """Count a timeout, and return the servers for the hedged request or the retransmission."""
         servers = self.servers.order(now)
         copies = attempts.copies
         if self._may_hedge(attempts):
@@ -111,10 +111,10 @@ class RetrySchedule:
         return now + backoff(initial_s, max_s, attempts.repeats, self._rng)
 
     def on_answer(self, now: float, attempts: Attempts, source: IPv6Address) -> None:
-        """Learn from an answer other than a Map-Reply, which ``Servers`` measures by itself.
+        """Update the servers' RTT and order of preference from an answer other than a Map-Reply.
 
-        A live server may ignore such a request, for its rate limit or without a lease. So silence
-        costs a server its preference, and never makes it unresponsive.
+        A server that was asked earlier and stayed silent is demoted, but not marked unresponsive:
+        it may have ignored the request because of its rate limit, or for lack of a lease.
         """
         server = self.servers.at(source)
         if server is None or server not in attempts.asked_at or attempts.is_answered:
@@ -129,7 +129,7 @@ class RetrySchedule:
         self.detect_overload(now, attempts, server)
 
     def detect_overload(self, now: float, attempts: Attempts, server: Server) -> None:
-        """Judge the delay of a reply, if it is the first to an ordinary request.
+        """Detect server overload from the delay of the first reply to an ordinary request.
 
         The delay counts from the last copy to that server, so that a lost packet is no overload.
         """

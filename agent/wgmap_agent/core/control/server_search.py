@@ -24,7 +24,7 @@ FORK_FIX = "switch off map servers that were removed, or join again: wgmap-agent
 
 
 class ServerSearch:
-    """Runs one ``Search`` after another, and gives their results to ``Servers``."""
+    """Repeats a ``Search`` for the current map servers, and passes its results to ``Servers``."""
 
     def __init__(
         self, context: Context, saved: Saved, attachment: Attachment, servers: Servers
@@ -41,7 +41,7 @@ class ServerSearch:
         self._paused_until = -NEVER
 
     def on_servers_changed(self, now: float) -> None:
-        """Search for as long as all servers are unresponsive."""
+        """Start the search for map servers when all are unresponsive, and stop it otherwise."""
         if self._servers.is_alone and not self._is_active:
             self._is_active = True
             self._retries = 0
@@ -54,7 +54,7 @@ class ServerSearch:
             self._context.problems.remove(FORK_FIX)
 
     def on_answer(self, now: float, data: bytes) -> None:
-        """Handle a datagram on the data port that has the type of an answer to a search."""
+        """Handle a datagram that looks like an answer to our search for the current map servers."""
         search = self._search
         if search is None:
             return
@@ -93,7 +93,10 @@ class ServerSearch:
         self._timers.call_at(now + RESEND_S, self._resend)
 
     def _confirms_servers(self, search: Search) -> bool:
-        """Return whether a search has so far found the servers that are in use, and no fork."""
+        """Return whether the search for map servers has found just those that we already use.
+
+        It has not if the answers contradict each other (``ForkError``).
+        """
         try:
             found = search.result()
         except ForkError:

@@ -11,7 +11,7 @@ can tell them where to send. So a move voids the subscriptions of all peers with
 A right needs confirming. A mapping is *overdue* when the TTL of its last authoritative record has
 ended, or if it never had one. It is then refreshed in *trials* of RETRY_S each. A trial fails if a
 server answers another lookup with authority meanwhile, and a few failures in a row end the mapping.
-So nobody keeps a right by suppressing the records about it, and an outage takes no right away.
+So no peer keeps a right by suppressing the records about it, and an outage takes no right away.
 Only a host with a ``Bound`` also ends each mapping at the maximum age, whatever the reason.
 
 Grants have no version, so a delayed notification, or a server that lags, can replace newer ones.
@@ -36,7 +36,7 @@ from wgmap_agent.core.events import CoreEvent
 from wgmap_agent.core.schedule import NEVER, backoff
 from wgmap_agent.core.types import Mapping
 
-WANTED_SERVERS = 2  # for each mapping
+WANTED_SERVERS = 2  # the number of servers at which each mapping is subscribed to
 RETRY_S = 30.0  # after a refresh that got no answer, or could not be started
 MAX_FAILED_TRIALS = 3  # A quorum may have returned only at the end of the first one.
 UNCONFIRMED_RETRY_S = 1.0  # after a non-authoritative answer; doubled up to RETRY_S
@@ -56,7 +56,7 @@ class Subscription:
     """A mapping in use, and the servers that notify us of its changes."""
 
     mapping: Mapping
-    confirmed_at: float  # by a quorum; until then, the time of the bound
+    confirmed_at: float  # by a quorum; initially the time of the ``Bound``
     confirm_by: float  # The mapping is given up then. Without a bound, NEVER once it is confirmed.
     servers: dict[Server, float] = field(default_factory=dict)  # with the end of each one's TTL
     cached_at: float = -NEVER  # when it was last added to the known peers
@@ -69,7 +69,7 @@ class Subscription:
 
     @property
     def is_tentative(self) -> bool:
-        """Whether the grants may come from a record that a newer one has overtaken."""
+        """Whether the peer's grants are unconfirmed, as they may come from a reordered message."""
         return self.tentative_since != NEVER
 
     @property
@@ -80,7 +80,7 @@ class Subscription:
 
 @dataclass(frozen=True, slots=True)
 class MappingExpired(CoreEvent):
-    """No server has confirmed a peer's mapping in time, so its tunnel must be closed."""
+    """Event: no server has confirmed a peer's mapping in time, so its tunnel must be closed."""
 
     key: PublicKey
 
@@ -107,7 +107,7 @@ class Subscriptions:
         self.subscribe(0.0, None, servers.list)
 
     def start(self, now: float) -> None:
-        """Begin to update the bound, after the servers have had some time to answer."""
+        """Start the timer that tracks the age of cached access rights, if that age is limited."""
         if self._bound.is_enforced:
             self._timers.call_at(now + BOUND_INTERVAL_S, self._update_bound, -NEVER)
 
@@ -160,7 +160,7 @@ class Subscriptions:
         self._timers.cancel(self._refresh, key)
 
     def count_peers(self, server_count: int) -> int:
-        """Return the number of peers that are subscribed to at exactly so many servers."""
+        """Return the number of peers with subscriptions at exactly this many map servers."""
         return sum(
             key != SERVER_LIST and len(subscription.servers) == server_count
             for key, subscription in self._by_key.items()
@@ -174,7 +174,7 @@ class Subscriptions:
         return mapping is not None
 
     def on_servers_changed(self, now: float, lost: Server | None = None) -> None:
-        """Refresh the mappings that lack a server, after one became available or was ``lost``."""
+        """Refresh mappings with too few subscriptions, after a server came up or was ``lost``."""
         for key, subscription in self._by_key.items():
             if lost is not None:
                 subscription.servers.pop(lost, None)
@@ -185,10 +185,10 @@ class Subscriptions:
             self._refresh_by(now + spread_s * self._context.rng.random(), key)
 
     def void(self, now: float, keys: Iterable[PublicKey]) -> None:
-        """Void the subscriptions to these peers, and refresh them at once, at the permitted rate.
+        """Treat the subscriptions to these peers as lost, and look them up again, rate-limited.
 
-        The refresh is hedged, so a living server gets it. After our move, that server either knows
-        already that the peer has moved too, or notifies us when it learns so.
+        This follows our own address change, when a peer that has moved too can be found only
+        through a map server.
         """
         refresh_at = now + MOVE_DELAY_S
         for key in keys:
@@ -234,13 +234,14 @@ class Subscriptions:
         return SECOND_SERVER_MARGIN * self._settings.staleness_s * factor
 
     def _end_of_rights(self, key: PublicKey, confirmed_at: float) -> float:
-        """Return the time at which the bound ends a mapping, or NEVER."""
+        """Return the time at which a mapping reaches the maximum age without a quorum, or NEVER."""
         return NEVER if key == SERVER_LIST else confirmed_at + self._bound.max_age_s
 
     def _update_bound(self, now: float, former_answer_at: float) -> None:
-        """Advance the bound to the oldest confirmation, if a quorum has answered since last time.
+        """Periodically record when a quorum last confirmed the access rights of all peers.
 
-        Otherwise the end of the oldest mapping would advance it, and let that peer in again.
+        That is the time of the oldest mapping. It advances only after a new authoritative answer,
+        or else the expiry of that mapping would advance it, and let its peer in again.
         """
         answer_at = self._lookups.authoritative_at
         if answer_at > former_answer_at:
@@ -280,7 +281,8 @@ class Subscriptions:
             subscription.trial_began_at = min(subscription.trial_began_at, now)
         candidates = self._candidates(now, subscription)
         if candidates:
-            # The servers take turns, because one may answer without authority for a long time.
+            # The servers are queried round robin, because one may be non-authoritative for a long
+            # time.
             server = candidates[subscription.refresh_count % len(candidates)]
             if self._lookups.start_refresh(now, _prefix_to_refresh(now, mapping), server):
                 self._context.counters["mapping_refreshed"] += 1
@@ -289,7 +291,10 @@ class Subscriptions:
         self._refresh_by(min(next_at, subscription.confirm_by), key)
 
     def _end_trial(self, now: float, subscription: Subscription) -> None:
-        """Judge a trial that has brought no confirmation."""
+        """End a period in which a mapping stayed unconfirmed; count a failure if a quorum was up.
+
+        A few failures in a row end the mapping.
+        """
         if self._lookups.authoritative_at > subscription.trial_began_at:
             subscription.failed_trials += 1
         else:
@@ -299,13 +304,13 @@ class Subscriptions:
             self._timers.call_at(now + RETRY_S / 2, self._probe_authority)
 
     def _probe_authority(self, now: float) -> None:
-        """Look up the list of servers, because a quiet host may have no other lookup in a trial."""
+        """Test for a quorum by a lookup of the server list: an idle host may send no other."""
         if servers := self._servers.responsive(now):
             prefix = _prefix_to_refresh(now, self._servers.list)
             self._lookups.start_refresh(now, prefix, servers[0])
 
     def _candidates(self, now: float, subscription: Subscription) -> list[Server]:
-        """Return the servers at which a refresh would be useful, the preferred one first."""
+        """Return the servers at which a mapping should be looked up again, the preferred first."""
         servers = self._servers.responsive(now)
         if subscription.mapping.confirmed is None:
             return servers  # Any of them may confirm the mapping.
@@ -316,6 +321,6 @@ class Subscriptions:
 
 
 def _prefix_to_refresh(now: float, mapping: Mapping) -> IPNetwork:
-    """Return one of a peer's prefixes. They take turns, because the peer may have lost some."""
+    """Return one of a peer's prefixes to look up, round robin, as the peer may have lost some."""
     prefixes = list(mapping.prefixes)
     return prefixes[int(now / RETRY_S) % len(prefixes)]

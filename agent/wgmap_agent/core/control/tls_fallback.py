@@ -42,11 +42,11 @@ MAX_LAST_RESORT_S = 900.0  # A cluster of one server has no other tunnel that tr
 
 @dataclass(frozen=True, slots=True)
 class TransportChanged(CoreEvent):
-    """``Attachment.uses_tls`` has changed."""
+    """Event: the control tunnels switched between UDP and TLS (``Attachment.uses_tls``)."""
 
 
 class TlsFallback:
-    """Decides which TLS links the host should have."""
+    """Decides which TLS links to the map servers are needed while UDP is blocked."""
 
     def __init__(
         self,
@@ -74,13 +74,13 @@ class TlsFallback:
 
     @property
     def links(self) -> frozenset[TlsLink]:
-        """The links that the host should have."""
+        """The TLS links that the host should keep open."""
         return frozenset(self._links.values())
 
     # ---------------------------------------------------------------------------------- events
 
     def start(self, now: float, control_wireguard: InterfaceState) -> None:
-        """Open links at once if the former run has left a tunnel on one."""
+        """Open TLS links at once if the previous run left a control tunnel on TLS."""
         self._underlay = self._attachment.underlay
         for server in self._servers.all:
             peer = control_wireguard.peers.get(server.info.control_key)
@@ -92,7 +92,7 @@ class TlsFallback:
             self._check_soon(now)
 
     def on_servers_changed(self, now: float) -> None:
-        """Close needless links, and begin to check when the last server has become silent."""
+        """Close unneeded TLS links, and start testing UDP once all servers are silent."""
         for server in [server for server in self._links if server not in self._servers.all]:
             del self._links[server]
         is_checking = self._timers.is_set(self._check) or self._timers.is_set(self._conclude)
@@ -102,7 +102,7 @@ class TlsFallback:
             self._give_up_tls()  # A tunnel works over UDP.
 
     def on_move(self, now: float) -> None:
-        """Check the new network. A connection may have lost its address, so replace the links."""
+        """After an address change, test UDP, and reconnect the TLS links if an address was lost."""
         has_lost_address = not set(self._underlay) <= set(self._attachment.underlay)
         was_offline = not self._underlay
         self._underlay = self._attachment.underlay
@@ -114,13 +114,13 @@ class TlsFallback:
             self._check_soon(now)
 
     def replace_links(self, now: float) -> None:
-        """Close each link, and open another one to its server."""
+        """Close each TLS link, and reconnect to its map server."""
         for server in list(self._links):
             self._close(now, server)
             self._open(server)
 
     def on_probe_answered(self, now: float, server: Server) -> None:
-        """Give up unfinished links, and count the answer towards the server's return to UDP."""
+        """Abort connecting TLS links, and count the answer towards a server's return to UDP."""
         self._answers[server] += 1
         self._give_up_unfinished()
         if server is self._server_of(self._last_resort):
@@ -132,7 +132,7 @@ class TlsFallback:
         self._set_uses_tls(uses_tls=self._is_any_open())
 
     def on_link_opened(self, link: TlsLink, endpoint: Endpoint) -> None:
-        """Move a server's tunnel to the ``endpoint`` on loopback that its link has."""
+        """Move a server's control tunnel to the loopback endpoint of its new TLS connection."""
         server = self._server_of(link)
         if server is None:
             return
@@ -141,7 +141,7 @@ class TlsFallback:
         self._set_uses_tls(uses_tls=True)
 
     def on_link_failed(self, now: float, link: TlsLink, reason: str) -> None:
-        """Forget a link that could not be opened or has ended. The next check may replace it."""
+        """Forget a TLS link that has failed or closed. The next UDP check may replace it."""
         server = self._server_of(link)
         if server is None:
             return
@@ -186,7 +186,7 @@ class TlsFallback:
         self._timers.call_at(now + pause_s, self._check)
 
     def _review_last_resort(self, now: float) -> None:
-        """End a last resort that is useless or needless, or else open one if it is due."""
+        """Open or close the last-resort TLS link, for when UDP probes pass but no handshake."""
         if self._answers and self._servers.is_alone:
             self._only_probes_since = min(self._only_probes_since, now)
         else:
@@ -218,7 +218,10 @@ class TlsFallback:
         self._links[server] = TlsLink(server.info.control_key, host, address, number)
 
     def _targets(self, server: Server) -> list[tuple[str, IPAddress | None]]:
-        """Return a server's names with their addresses in our families, or else without any."""
+        """Return the (name, address) pairs at which to try a TLS connection to a map server.
+
+        If no address is usable, the names are returned with the address None.
+        """
         families = {address.version for address in self._attachment.underlay}
         targets: list[tuple[str, IPAddress | None]] = [
             (endpoint.host, candidate.address)

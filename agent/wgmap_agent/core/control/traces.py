@@ -32,7 +32,7 @@ class Trace:
     authoritative: bool | None = None
     index: int | None = None  # the last log entry that the reply accounts for
     notified_s: float | None = None  # from the request's arrival to the peer's notification
-    acknowledged_s: float | None = None  # likewise, to the peer's acknowledgement
+    acknowledged_s: float | None = None  # from the request's arrival to the peer's acknowledgement
     rejection: Reason | None = None  # of the records' proof, in a signed tenant
     is_proven: bool = False  # The records have a valid proof.
 
@@ -50,7 +50,7 @@ class Traces:
         self._by_nonce = BoundedDict[int, dict[Server, Trace]](MAX_TRACED_LOOKUPS)
 
     def start(self, now: float, eid: IPAddress, nonce: int) -> tuple[Trace, ...]:
-        """Ask every server for an overlay address. The traces are updated as answers arrive."""
+        """Look up an overlay address at every server. The traces are updated as answers arrive."""
         request = self._encoder.encode(host_prefix(eid), nonce)
         traces = {server: Trace(server.info.name, now) for server in self._servers.order(now)}
         self._by_nonce[nonce] = traces
@@ -79,7 +79,7 @@ class Traces:
         return True
 
     def on_notify(self, server: Server, notify: MapNotify) -> None:
-        """Record a Map-Notify if it is the report on a traced lookup."""
+        """Record a Map-Notify if it is a server's account of how it handled a traced lookup."""
         trace = self._find(server, notify.nonce)
         if trace is None or notify.xtr is None:
             return

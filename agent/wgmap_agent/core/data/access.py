@@ -20,7 +20,7 @@ def grants_of(mapping: Mapping, prefix: IPNetwork) -> str:
 
 
 def narrowed(mapping: Mapping, limits: abc.Mapping[IPNetwork, str]) -> Mapping:
-    """Return a mapping with only those of its grants that ``limits`` has too."""
+    """Return a mapping whose grants are intersected with ``limits``."""
     grants = {
         prefix: common_grants(grants_of(mapping, prefix), limits.get(prefix, NOTHING))
         for prefix in mapping.prefixes
@@ -29,7 +29,7 @@ def narrowed(mapping: Mapping, limits: abc.Mapping[IPNetwork, str]) -> Mapping:
 
 
 def gives_more(mapping: Mapping, other: Mapping) -> bool:
-    """Return whether a mapping may have a prefix, a grant or a role that another one lacks."""
+    """Return whether a mapping may have a prefix, a grant or a role that another mapping lacks."""
     if mapping.is_exit and not other.is_exit:
         return True
     for prefix in mapping.prefixes:
@@ -43,10 +43,13 @@ def gives_more(mapping: Mapping, other: Mapping) -> bool:
 
 
 class AccessList:
-    """Follows the mappings of all tunnels, and collects the changes for the host."""
+    """The ACL from the mappings of all tunnels, with the changes that the packet filter lacks."""
 
     def __init__(self, saved: Saved, internet: abc.Iterable[IPNetwork] = ()) -> None:
-        """``internet`` has the prefixes that this host reaches through an exit node."""
+        """Start an ACL without peers, which admits replies from the ``internet`` prefixes.
+
+        Those are the prefixes that this host reaches through an exit node.
+        """
         self._saved = saved
         self._grants = dict.fromkeys(internet, REPLIES)
         self._restricted_peers = 0
@@ -54,7 +57,7 @@ class AccessList:
 
     @property
     def is_enforced(self) -> bool:
-        """Whether the host needs a filter. A record may tell of a policy before the assignment."""
+        """Whether the host must filter packets: its assignment or any record shows a policy."""
         return self._saved.has_policy or self._restricted_peers > 0
 
     @property
@@ -63,14 +66,14 @@ class AccessList:
         return self._grants
 
     def add(self, mapping: Mapping) -> None:
-        """Add the prefixes of a tunnel, which no other tunnel has."""
+        """Add the grants for a mapping's prefixes to the ACL. No other tunnel may have them."""
         self._restricted_peers += mapping.grants is not None
         for prefix in mapping.prefixes:
             self._grants[prefix] = grants_of(mapping, prefix)
             self._changed.add(prefix)
 
     def remove(self, mapping: Mapping) -> None:
-        """Remove the prefixes of a mapping that was added."""
+        """Remove the grants for a mapping's prefixes from the ACL, which must have them."""
         self._restricted_peers -= mapping.grants is not None
         for prefix in mapping.prefixes:
             del self._grants[prefix]
@@ -83,7 +86,10 @@ class AccessList:
         return changed
 
     def trusted(self, mapping: Mapping, held: Mapping | None) -> Mapping:
-        """Return a mapping with the rights that may be believed. ``held`` is its tunnel's."""
+        """Return a mapping with only its trustworthy rights. ``held`` is the tunnel's mapping.
+
+        A non-authoritative mapping can remove rights, but not add any.
+        """
         if mapping.confirmed is None and held is not None:  # Only the quorum changes a role.
             mapping = replace(mapping, is_exit=held.is_exit)
         if mapping.confirmed is not None or (mapping.grants is None and not self.is_enforced):

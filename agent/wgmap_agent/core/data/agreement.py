@@ -1,4 +1,4 @@
-"""The agreement of two agents to reset their tunnel (docs/adr/0006-resets-by-agreement.md).
+"""The protocol by which two agents agree to reset their WireGuard tunnel.
 
 A *reset* removes a peer from the WireGuard interface and adds it again. That is the only way to
 repeat an initiation within 5 s, or to install a new key, but it destroys the session. So no agent
@@ -26,7 +26,7 @@ _SYNC = struct.Struct("!QQB")
 
 
 class Step(IntEnum):
-    """The progress of one agent in a reset."""
+    """The progress of one agent in a coordinated reset of a WireGuard tunnel."""
 
     OFF = 0  # No traffic is given to the interface, and new handshakes are ignored.
     GONE = 1  # The peer is removed, so no old initiation can begin a session.
@@ -34,7 +34,7 @@ class Step(IntEnum):
 
 
 class Sync(NamedTuple):
-    """The only message of the agreement."""
+    """The message by which two agents negotiate a tunnel reset."""
 
     number: int  # of the sender's newest reset
     echo: int  # the greatest number that the sender has received
@@ -57,18 +57,21 @@ class Sync(NamedTuple):
 
 @dataclass(slots=True)
 class Agreement:
-    """One agent's side of the agreement. ``clock`` is any number that grows across restarts."""
+    """One agent's side of a tunnel reset negotiation. ``clock`` must grow across restarts."""
 
     ours: int = 0
     theirs: int = 0
     step: Step = Step.OPEN
 
     def message(self) -> Sync:
-        """Return our message. It may be sent only after the host is in the state that it names."""
+        """Return our message in the negotiation of a tunnel reset, which names our current step.
+
+        Send it only after the WireGuard interface has reached that step.
+        """
         return Sync(self.ours, self.theirs, self.step)
 
     def begin(self, clock: int) -> None:
-        """Ask for a reset. This destroys nothing, so any doubt may cause it."""
+        """Propose a tunnel reset to the peer. A proposal alone destroys no session."""
         self.ours = max(self.ours + 1, clock)
         self.step = Step.OFF
 
@@ -77,7 +80,7 @@ class Agreement:
         return sync.number > self.theirs or sync.echo > self.ours
 
     def on_sync(self, sync: Sync, clock: int) -> bool:
-        """Process the peer's message, and return whether to send ours."""
+        """Process the peer's tunnel reset message, and return whether to answer with ours."""
         if sync.number < self.theirs and sync.echo <= self.ours:
             return True  # If the peer's clock was set back, our echo tells it where to continue.
         before = self.message()
@@ -94,6 +97,6 @@ class Agreement:
         return self.message() != before or is_peer_waiting
 
     def give_up(self) -> None:
-        """End the reset without the consent of the peer, whose agent does not answer."""
+        """Finish a tunnel reset without the consent of the peer, whose agent does not answer."""
         self.theirs = 0
         self.step = Step.OPEN

@@ -18,7 +18,7 @@ MAX_AGE_S = 60.0  # of a clone's probe, by our clock
 
 
 class CloneDetector:
-    """Sends and answers probes for clones. A question has an even ID, and an answer an odd one."""
+    """Sends and answers probes for cloned hosts. Probes have even IDs, and answers odd ones."""
 
     def __init__(self, context: Context, secrets: Secrets, nonces: Nonces) -> None:
         self._context = context
@@ -27,13 +27,16 @@ class CloneDetector:
         self._newest_id = 0  # sent or received; older ones are replays, or our own
 
     def ask(self, now: float, own_key: PublicKey, endpoints: Iterable[Endpoint]) -> None:
-        """Probe endpoints at which a clone may be."""
+        """Probe the endpoints at which a clone of this host may be."""
         self._send(own_key, self._next_even_id(now), endpoints)
 
     def on_message(
         self, now: float, own_key: PublicKey, source: Endpoint, header: Header, data: bytes
     ) -> None:
-        """Check whether a message of no known contact is a clone's probe."""
+        """Report a clone of this host if a message is a probe encrypted with our own data key.
+
+        A probe that is not itself an answer is answered, so that the clone learns of us too.
+        """
         sequence = sequence_of(header.contact)
         oldest = max(self._newest_id, self._nonces.sequence_at(now - MAX_AGE_S))
         if (header.type, header.number) != (MessageType.PACKET, PROBE_NUMBER) or sequence <= oldest:
@@ -47,7 +50,7 @@ class CloneDetector:
             self._send(own_key, self._next_even_id(now) + 1, [source])
 
     def _next_even_id(self, now: float) -> int:
-        """Return an ID above the last one that was received, even if that clock is ahead."""
+        """Return an even probe ID above the last one received, even from a clock that is ahead."""
         newest = max(self._nonces.issue(now, Purpose.REFRESH), self._newest_id)
         return newest + 2 - newest % 2
 

@@ -29,12 +29,15 @@ from wgmap_agent.core.data.tunnel import Phase, Tunnel
 from wgmap_agent.core.nonces import Purpose, purpose_of, sequence_of
 from wgmap_agent.core.schedule import BoundedDict
 
-USE_S = 5.0  # So long is a contact used for new messages, unless its tunnel is still pending.
-KEEP_S = 10.0  # So long are messages accepted in it.
+USE_S = 5.0  # A contact is used for new messages for this long, unless its tunnel is still pending.
+KEEP_S = 10.0  # Messages are accepted in a contact for this long.
 
 
 class ContactState(Enum):
-    """See the table in the module's docstring."""
+    """The state of a contact: who began the tunnel setup, and whether the peer has used its keys.
+
+    See the table in the module's docstring.
+    """
 
     PROPOSED = auto()
     ANNOUNCED = auto()
@@ -44,7 +47,7 @@ class ContactState(Enum):
 
 @dataclass(eq=False, slots=True)
 class Contact:
-    """One contact with one peer."""
+    """One tunnel setup with a peer: its ID, and the short-lived keys for early messages."""
 
     id: int
     tunnel: Tunnel
@@ -58,11 +61,11 @@ class Contact:
 
     @property
     def possible_seals(self) -> list[Seal]:
-        """The seals that the peer may have. One side may have a key that the other lacks yet."""
+        """The key sets (seals) that the peer may use; a key rotation makes them several."""
         return self.seals[:1] if self.state is ContactState.ACTIVE else self.seals
 
     def open(self, data: bytes) -> bytes | None:
-        """Decrypt a message, or return None. Our answers use the same keys as the peer did."""
+        """Decrypt an early message, or return None. Our answers then use the same keys."""
         for position, seal in enumerate(self.seals):
             payload = seal.open(data)
             if payload is not None:
@@ -72,7 +75,7 @@ class Contact:
 
 
 class Contacts:
-    """All contacts, and the protection against their replay."""
+    """The table of contacts (short-lived keys for early messages), with replay protection."""
 
     def __init__(self, context: Context, secrets: Secrets) -> None:
         self._context = context
@@ -87,7 +90,7 @@ class Contacts:
         return self._by_id.get(contact_id, {})
 
     def current(self, now: float, tunnel: Tunnel) -> Contact | None:
-        """Return the contact in which to write to a peer, if one is still usable."""
+        """Return the contact whose keys encrypt early messages to a peer, if one is usable."""
         contact = self._current.get(tunnel)
         if contact is None or tunnel.phase is Phase.PENDING:
             return contact
@@ -95,17 +98,21 @@ class Contacts:
         return contact if is_usable else None
 
     def select(self, contact: Contact) -> None:
-        """Write to the contact's peer in this contact from now on."""
+        """Use this contact's keys for early messages to its peer from now on."""
         self._current[contact.tunnel] = contact
 
     def propose(self, now: float, tunnel: Tunnel, contact_id: int) -> Contact:
-        """Begin a contact with an ID of ours."""
+        """Begin a contact as its initiator, with an ID that this agent has chosen."""
         contact = self._add(now, tunnel, contact_id, ContactState.PROPOSED)
         self.select(contact)
         return contact
 
     def accept(self, now: float, tunnel: Tunnel, contact_id: int) -> Contact:
-        """Begin a contact with an ID of the peer. An old ID may mean that its clock was set."""
+        """Create and return the contact (tunnel setup) that a peer has initiated.
+
+        It becomes the current one only if its ID is the peer's highest. A lower ID is a replay, or
+        means that the peer's clock was set back.
+        """
         is_contested = tunnel.phase is Phase.UP and purpose_of(contact_id) is Purpose.CONTACT
         state = ContactState.CONTESTED if is_contested else ContactState.ANNOUNCED
         contact = self._add(now, tunnel, contact_id, state)
@@ -116,10 +123,10 @@ class Contacts:
         return contact
 
     def update_key(self, contact: Contact, *, asked: bool) -> None:
-        """Add the peer's newest key to a contact that began with a former one.
+        """Derive further early-packet keys for a contact if the peer's data key has changed.
 
-        An active contact goes on sending with its seal, because the peer may never learn another.
-        ``asked`` says that we began the contact.
+        A contact that the peer has already used keeps sending with its old keys, because the peer
+        may never learn others. ``asked`` says that we began the contact.
         """
         key = contact.tunnel.mapping.key
         if contact.key == key:
@@ -132,17 +139,17 @@ class Contacts:
             contact.seals = new_seals + contact.seals
 
     def drop_former_keys(self, tunnel: Tunnel) -> None:
-        """Remove the seals of a peer's former keys, which its new certificate does not cover."""
+        """Drop the keys derived from a peer's former data keys, which its new certificate omits."""
         for contacts in self._by_id.values():
             if contact := contacts.get(tunnel):
                 contact.seals = [seal for seal in contact.seals if seal.peer == tunnel.mapping.key]
 
     def newest(self, key: PublicKey) -> int | None:
-        """Return the sequence number up to which a peer's IDs are used up, if that is known."""
+        """Return a peer's highest used contact sequence number (anti-replay), if it is known."""
         return self._newest.get(key)
 
     def raise_newest(self, key: PublicKey, contact_id: int) -> None:
-        """Record that a peer's future IDs are greater than this one."""
+        """Raise a peer's anti-replay threshold: its future contact IDs must exceed this one."""
         self._newest[key] = max(sequence_of(contact_id), self._newest.get(key, 0))
 
     def close(self, tunnel: Tunnel) -> None:
@@ -159,7 +166,11 @@ class Contacts:
         data: bytes,
         to: Iterable[Endpoint],
     ) -> None:
-        """Queue a message for each seal and endpoint. It is encrypted when it is sent."""
+        """Queue a message of a tunnel's setup, such as an early packet, to each of the endpoints.
+
+        Each of ``seals`` encrypts one copy when it is sent, because during a key rotation the
+        peer may use either key.
+        """
         endpoints = tuple(to)
         for seal in seals:
             message = partial(seal.seal, kind, number, data)

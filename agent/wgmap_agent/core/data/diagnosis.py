@@ -30,7 +30,7 @@ def diagnose(now: float, tunnel: Tunnel, settings: Settings) -> Problem | None:
 
 
 def _likely_cause(tunnel: Tunnel, *, is_agent_heard: bool) -> tuple[str, str]:
-    """Return the likely cause, and its remedy."""
+    """Return the likely reason why a peer is unreachable, and the remedy."""
     if is_agent_heard:
         cause = "its agent was heard, but no WireGuard handshake completes"
         return (

@@ -73,7 +73,7 @@ def read_header(data: bytes) -> Header | None:
 
 
 class Seal:
-    """The two keys of a contact, one for each direction."""
+    """The two symmetric keys that encrypt a contact's early messages, one for each direction."""
 
     def __init__(self, contact: int, peer: PublicKey, send_key: bytes, receive_key: bytes) -> None:
         self.peer = peer  # the data key of the other end
@@ -124,7 +124,7 @@ class Secrets:
         self._key_pairs = [self._key_pairs[0], _KeyPair(private_key)]
 
     def switch(self) -> None:
-        """Make the key that was added last the current one, once it is registered."""
+        """Make the most recently added data key the current one, once it is registered."""
         self._key_pairs.reverse()
 
     def forget(self, peer: PublicKey) -> None:

@@ -1,8 +1,8 @@
 """This host's use of an exit node: where its packets for the Internet go, and whether that works.
 
 The exit is the peer that has one overlay address, so it changes with a group's holder. ``Tunnels``
-gives that peer the prefixes of the Internet, if the servers' records say that it is an exit. Its
-own word can only narrow that: its acknowledgements name the IP versions that it forwards.
+gives that peer the prefixes of the Internet, if the servers' records say that it is an exit. The
+peer itself can only narrow that: its acknowledgements name the IP versions that it forwards.
 """
 
 from collections.abc import Callable, Iterator
@@ -19,8 +19,8 @@ from wgmap_agent.core.schedule import NEVER
 from wgmap_agent.core.types import ExitChoice, ExitState, ExitStatus, Identity, Refusal
 
 CHECK_S = 1.0  # between two looks at the tunnel, which send nothing
-MAX_RETRY_S = 30.0  # An exit that fails is asked at growing intervals, up to this one.
-RECHECK_S = 300.0  # An exit that works is asked this often, since its IP versions may change.
+MAX_RETRY_S = 30.0  # A failing exit node is probed with backoff, up to this interval.
+RECHECK_S = 300.0  # A working exit node is probed this often, since its IP versions may change.
 # For each state that is a problem: its description, and the remedy.
 PROBLEMS = {
     ExitState.UNRESOLVED: ("has no address", "check its name with wgmap-agent resolve {name}"),
@@ -38,7 +38,7 @@ def _versions(tunnel: Tunnel) -> frozenset[int] | None:
 
 
 class ExitNode:
-    """The exit that this host has chosen."""
+    """Routes Internet traffic to this host's chosen exit node, and checks that node's health."""
 
     def __init__(
         self,
@@ -48,7 +48,10 @@ class ExitNode:
         tunnels: Tunnels,
         ask: Callable[[float, IPAddress], None],
     ) -> None:
-        """``ask`` looks an address up, and makes its peer's agent acknowledge a probe."""
+        """Set up the use of the chosen exit node.
+
+        ``ask`` looks an address up, and makes its peer's agent acknowledge a probe.
+        """
         self._context = context
         self._own_prefixes = identity.with_group
         self._internet = identity.internet
@@ -59,7 +62,7 @@ class ExitNode:
         self._failing_since = NEVER
 
     def next_hop(self, header: Header) -> IPAddress | Refusal:
-        """Return the exit's address for a packet that leaves the overlay, or the sender's error."""
+        """Return the exit node's address for a packet to the Internet, or the ICMP error."""
         if not is_within(header.destination, self._internet):
             return Refusal.PROHIBITED
         if self._choice.address is None or not is_within(header.source, self._own_prefixes):
@@ -70,7 +73,7 @@ class ExitNode:
         return self._choice.address
 
     def check(self, now: float) -> None:
-        """Ask the exit if that is due. After the first call, a timer repeats this."""
+        """Probe the exit node if that is due. After the first call, a timer repeats this."""
         self._context.timers.call_at(now + CHECK_S, self.check)
         tunnel = self._tunnel()
         if tunnel is not None and _versions(tunnel) and self._is_reachable(now, tunnel):
@@ -129,7 +132,8 @@ class ExitNode:
         is_overdue = now - self._failing_since > self._context.settings.quiet_s
         if tunnel is None or not self._is_reachable(now, tunnel):
             return ExitState.UNREACHABLE if is_overdue else ExitState.CONNECTING
-        if not tunnel.mapping.is_exit:  # A tunnel from a former run may lack the servers' word.
+        # A tunnel from a former run may lack the servers' exit flag.
+        if not tunnel.mapping.is_exit:
             is_certain = is_overdue or tunnel.mapping.confirmed is not None
             return ExitState.NO_EXIT if is_certain else ExitState.CONNECTING
         if tunnel.exit_versions is None:  # A firewall may drop the agents' messages.

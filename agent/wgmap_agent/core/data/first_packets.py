@@ -1,4 +1,4 @@
-"""Starts the lookups for packets to unknown addresses. When lookups run short, senders take turns.
+"""Starts the lookups for packets to unknown addresses, with fair queuing among local senders.
 
 A packet does not show its user, nor its source before NAT. So the kernel limits each user and each
 container before their packets get here: see ``host.firewall.shares``.
@@ -16,19 +16,22 @@ PAUSE_S = 0.02  # while no lookup can be started
 
 
 class FirstPackets:
-    """The addresses that wait for the start of their lookup. Their packets are in ``Flows``."""
+    """The fair queue of addresses that await a lookup. Their packets are queued in ``Flows``."""
 
     def __init__(
         self,
         context: Context,
         look_up: Callable[[float, IPAddress], None],
-        has_room: Callable[[float], bool],
+        has_capacity: Callable[[float], bool],
         refuse: Callable[[float, IPAddress], None],
     ) -> None:
-        """``look_up`` gets an address in its turn, and ``refuse`` one that has lost its place."""
+        """Create an empty queue of addresses that await a lookup.
+
+        ``look_up`` is called for each dequeued address, and ``refuse`` for each evicted one.
+        """
         self._context = context
         self._look_up = look_up
-        self._has_room = has_room
+        self._has_capacity = has_capacity
         self._refuse = refuse
         self._queue = FairQueue[tuple[*Sender, IPAddress]]()
         # An address waits once for each of its senders, or a scan could put it last for all.
@@ -38,8 +41,8 @@ class FirstPackets:
         return len(self._queue)
 
     def add(self, now: float, sender: Sender, address: IPAddress) -> None:
-        """Look an address up, now or in its sender's turn."""
-        if not self._queue and self._has_room(now):
+        """Look up an address now, or put it in its sender's queue if lookups are rate-limited."""
+        if not self._queue and self._has_capacity(now):
             self._look_up(now, address)
             return
         if self._queue.add((*sender, address)):
@@ -50,7 +53,7 @@ class FirstPackets:
             self._context.timers.call_at(now + PAUSE_S, self._serve)
 
     def _serve(self, now: float) -> None:
-        while self._queue and self._has_room(now):
+        while self._queue and self._has_capacity(now):
             address = self._queue.take()[-1]
             self._leave_place(address)
             self._look_up(now, address)

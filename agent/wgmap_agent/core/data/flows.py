@@ -20,8 +20,8 @@ from wgmap_agent.core.prefixes import is_within
 from wgmap_agent.core.schedule import NEVER
 from wgmap_agent.core.types import Saved
 
-# So many packets travel early without an acknowledgement. A busy peer would otherwise get more
-# and more repeats, and the messages that bring the tunnel up would wait behind them.
+# The maximum of unacknowledged early packets. A busy peer would otherwise get more and more
+# retransmissions, and the messages that bring the tunnel up would wait behind them.
 WINDOW = 64
 PROTECTED_PACKETS = 100  # In a full queue, a flow's first packets displace later ones of others.
 MAX_TRANSMISSIONS_PER_CONTACT = 2  # Then a packet moves to a newer contact, if there is one.
@@ -31,7 +31,7 @@ ACK_DELAY_S = 0.01  # The peer may delay an acknowledgement by this much.
 
 @dataclass(slots=True)
 class QueuedPacket:
-    """A packet that the peer may not have yet."""
+    """A queued packet that the peer has not acknowledged yet."""
 
     data: bytes
     contact: Contact | None = None  # in which it was last sent; None if it never was
@@ -42,9 +42,9 @@ class QueuedPacket:
     is_repeated: bool = False
 
     def contact_to_keep(self, key: PublicKey) -> Contact | None:
-        """Return the contact of the last transmission while an acknowledgement may come in it.
+        """Return the contact whose keys a retransmission of this packet should reuse, or None.
 
-        The peer recognises a repeat only within one contact, so a change risks a duplicate.
+        The peer detects duplicates only within one contact, so other keys risk a second delivery.
         """
         contact = self.contact
         if contact is None or contact.state is not ContactState.ACTIVE or contact.key != key:
@@ -54,7 +54,7 @@ class QueuedPacket:
 
 @dataclass(slots=True)
 class Flow:
-    """The packets for one peer, or for one address that is being looked up."""
+    """The queued packets for one peer, or for one address that is being looked up."""
 
     packets: dict[int, QueuedPacket] = field(default_factory=dict)  # by number, the oldest first
     due_at: float = 0.0  # of the packet that is due first
@@ -62,9 +62,9 @@ class Flow:
     acknowledged_at: float = -NEVER
 
     def postpone(self, number: int, timeout_s: float) -> None:
-        """Delay a packet's repeat while the peer acknowledges earlier ones (RFC 6298, section 5.3).
+        """Delay a retransmission while the peer ACKs earlier packets (RFC 6298, section 5.3).
 
-        Such a peer is only behind with its work, and a repeat would add to it.
+        Such a peer only has a backlog, and a retransmission would add to it.
         """
         packet = self.packets[number]
         if packet.transmissions and number > self.last_acknowledged:
@@ -72,7 +72,7 @@ class Flow:
 
 
 class Flows:
-    """The queue of all packets that wait or travel early."""
+    """The queue of all packets that await a lookup, or are sent as early packets."""
 
     def __init__(
         self, context: Context, saved: Saved, tunnels: Tunnels, contacts: Contacts
@@ -84,7 +84,7 @@ class Flows:
         self._contacts = contacts
         self._flows: dict[Tunnel | IPAddress, Flow] = {}
         self._numbers = itertools.count(PROBE_NUMBER + 1)
-        self._room = 0  # So many packets can be added before the queue is counted again.
+        self._free_slots = 0  # packets that can be added before the queue is counted again
 
     @property
     def allows_early(self) -> bool:
@@ -96,12 +96,12 @@ class Flows:
         return sum(len(flow.packets) for flow in self._flows.values())
 
     def has_early_packets(self, tunnel: Tunnel) -> bool:
-        """Return whether packets are queued that will travel early to a peer."""
+        """Return whether packets are queued that will be sent to a peer as early packets."""
         flow = self._flows.get(tunnel)
         return flow is not None and bool(flow.packets) and self.allows_early
 
     def is_waiting(self, address: IPAddress) -> bool:
-        """Return whether a flow waits for the mapping of an address."""
+        """Return whether packets to an address are queued, waiting for its lookup."""
         return address in self._flows
 
     def first_packet(self, tunnel: Tunnel) -> bytes | None:
@@ -112,12 +112,14 @@ class Flows:
     def add(self, destination: Tunnel | IPAddress, packet: bytes) -> None:
         """Queue a packet, or drop it if the queue is full."""
         flow = self._flows.setdefault(destination, Flow())
-        self._room = self._room or max(0, self._settings.max_queued_packets - self.queued())
-        if not self._room and len(flow.packets) < PROTECTED_PACKETS:
+        self._free_slots = self._free_slots or max(
+            0, self._settings.max_queued_packets - self.queued()
+        )
+        if not self._free_slots and len(flow.packets) < PROTECTED_PACKETS:
             # Packets for dead peers, or those of a scan, may have filled the queue.
             self._drop_from_longest_flow(PROTECTED_PACKETS if flow.packets else 1)
-        if self._room and len(flow.packets) < self._settings.max_early_packets:
-            self._room -= 1
+        if self._free_slots and len(flow.packets) < self._settings.max_early_packets:
+            self._free_slots -= 1
             flow.packets[next(self._numbers)] = QueuedPacket(packet)
             flow.due_at = 0.0
         else:
@@ -127,7 +129,7 @@ class Flows:
         longest = max((flow.packets for flow in self._flows.values()), key=len)
         if len(longest) > protected_packets:
             longest.popitem()
-            self._room = 1
+            self._free_slots = 1
             self._context.counters["queue_dropped"] += 1
 
     def give_up(self, destination: Tunnel | IPAddress) -> list[bytes]:
@@ -138,7 +140,7 @@ class Flows:
     def take_leaving(
         self, destination: Tunnel | IPAddress, overlay: tuple[IPNetwork, ...]
     ) -> list[bytes]:
-        """Remove and return the packets of a flow that are for addresses outside the overlay."""
+        """Remove and return a peer's or address's queued packets that would leave the overlay."""
         packets = self._flows.get(destination, Flow()).packets
         leaving = [
             number
@@ -164,7 +166,7 @@ class Flows:
         return bool(flows)
 
     def on_contact(self, contact: Contact) -> int:
-        """Send a peer's packets in this contact; return the number that is sent again at once.
+        """Send a peer's packets with a contact's keys; return how many are retransmitted now.
 
         Those are packets that have failed before, and packets that were sent in this contact before
         a map server confirmed it, since they may have met an old key or a closed firewall.
@@ -181,10 +183,10 @@ class Flows:
         return count
 
     def on_acknowledgement(self, now: float, tunnel: Tunnel, number: int) -> float | None:
-        """Remove an acknowledged packet; return the round trip that it shows, if it was sent."""
+        """Remove an acknowledged packet; return its RTT sample, if it was sent."""
         flow = self._flows.get(tunnel, Flow())
         if tunnel.path.is_searching or len(flow.packets) > WINDOW:
-            flow.due_at = 0.0  # Other packets waited for a path, or for room in the window.
+            flow.due_at = 0.0  # Other packets waited for a path, or for space in the window.
         packet = flow.packets.pop(number, None)
         if packet is None or packet.contact is None:
             return None
@@ -198,7 +200,7 @@ class Flows:
         return rtt
 
     def repeat_first(self, now: float, contact: Contact, endpoint: Endpoint) -> None:
-        """Repeat the oldest packet at an endpoint whose NAT has just opened for us."""
+        """Retransmit the oldest packet to an endpoint whose NAT has just opened for us."""
         flow = self._flows.get(contact.tunnel, Flow())
         for number, packet in itertools.islice(flow.packets.items(), 1):
             if packet.contact is contact and contact.tunnel.path.allows(len(packet.data)):
@@ -208,7 +210,7 @@ class Flows:
                 )
 
     def transmit(self, now: float, tunnel: Tunnel) -> None:
-        """Send the packets of a tunnel that are due, in the way that its phase allows."""
+        """Send a tunnel's due packets: as early packets, or through WireGuard once it is up."""
         flow = self._flows.get(tunnel)
         if flow is None:
             return
@@ -240,7 +242,7 @@ class Flows:
             flow.due_at = min(flow.due_at, packet.due_at)
 
     def _send_packet(self, now: float, number: int, packet: QueuedPacket, contact: Contact) -> bool:
-        """Send a packet early; return False if no further packet may be."""
+        """Send one early packet; return False if no further early packet may be sent."""
         settings = self._settings
         tunnel = contact.tunnel
         if packet.contact is None:
@@ -263,7 +265,7 @@ class Flows:
         return True
 
     def _send_through_tunnel(self, now: float, tunnel: Tunnel, flow: Flow) -> None:
-        """Give packets to the interface, except those whose acknowledgement may still come."""
+        """Pass queued packets to WireGuard, except those whose acknowledgement may still come."""
         # The setup of the tunnel took at least one round trip.
         wait_s = tunnel.timeout_s(min(tunnel.setup_s + ACK_DELAY_S, MAX_RTT_S))
         flow.due_at = NEVER

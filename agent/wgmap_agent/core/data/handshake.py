@@ -25,13 +25,13 @@ from wgmap_agent.core.settings import Settings
 
 DRAIN_S = 0.05  # for the interface to send the packets that it got before traffic was taken from it
 ALONE_RETRY_S = 6.0  # longer than WireGuard's 5 s, so that each endpoint gets an initiation
-# A peer's messages prolong a negotiation by at most this. They may come from the thief of its
+# A peer's messages prolong a negotiation by at most this. They may come from an attacker with its
 # former key, which stays on the interface until the reset.
 MAX_EXTENSION_S = 10.0
 
 
 class HandshakeState(Enum):
-    """See the table in the module's docstring."""
+    """The state of the WireGuard handshake with a peer. See the table in the module's docstring."""
 
     READY = auto()
     STALE = auto()
@@ -43,13 +43,13 @@ class HandshakeState(Enum):
 
 
 class Handshake:
-    """The handshake with one peer.
+    """The state machine that starts, retries and resets the WireGuard handshake with one peer.
 
     ``timeout_s`` is always the time after which an answer of that peer is late.
     """
 
     def __init__(self, settings: Settings, epoch: float) -> None:
-        """``epoch`` is the wall time at which ``now`` was 0."""
+        """Start with no handshake under way. ``epoch`` is the wall time at which ``now`` was 0."""
         self._settings = settings
         self._epoch = epoch
         self.agreement = Agreement()
@@ -57,7 +57,7 @@ class Handshake:
         self.changed_at = -NEVER  # An older interface dump says nothing about this state.
         self.deadline = NEVER
         self.attempts = 0  # deadlines that have passed since the start
-        self.is_postponed = False  # The next retry has already waited for its turn.
+        self.is_postponed = False  # The next retry has already been delayed by the pacer.
         self.resets = 0  # Each increase makes the host remove the peer and add it again.
         self.resets_alone = 0  # those of them without consent
         self._started_at = 0.0
@@ -67,7 +67,7 @@ class Handshake:
 
     @property
     def is_open(self) -> bool:
-        """Whether a handshake that the interface reports may carry traffic."""
+        """Whether a session that WireGuard reports may carry traffic, as no reset is under way."""
         return self.agreement.step is Step.OPEN
 
     @property
@@ -96,25 +96,25 @@ class Handshake:
         self.deadline = NEVER
 
     def invalidate(self, now: float) -> None:
-        """Distrust the interface's sessions, but ask for no reset until a session is needed."""
+        """Mark WireGuard's sessions as stale, but request no reset until a session is needed."""
         self.agreement.begin(self._clock(now))
         self.state = HandshakeState.STALE
 
     def drain(self, now: float) -> None:
-        """Ask for a reset as soon as the interface has sent its queued packets."""
+        """Request a tunnel reset as soon as WireGuard has sent its queued packets."""
         self.agreement.begin(self._clock(now))
         self.state = HandshakeState.DRAINING
         self.changed_at = now
         self.deadline = now + DRAIN_S
 
     def request_reset(self, now: float, timeout_s: float) -> None:
-        """Ask the peer for a reset."""
+        """Ask the peer's agent to agree to a tunnel reset."""
         self.agreement.begin(self._clock(now))
         if self.state is not HandshakeState.DRAINING:
             self._negotiate(now, timeout_s)
 
     def on_sync(self, now: float, sync: Sync, timeout_s: float, *, is_initiator: bool) -> None:
-        """Process the peer's message. ``is_initiator`` says that we have the lower key."""
+        """Process the peer's reset (sync) message. ``is_initiator``: we have the lower key."""
         agreement = self.agreement
         before = agreement.message()
         self._is_sync_due |= agreement.on_sync(sync, self._clock(now))
@@ -136,7 +136,7 @@ class Handshake:
             self.initiate(now, timeout_s)
 
     def on_peer_heard(self, now: float, timeout_s: float) -> None:
-        """Record a message of the peer's agent, which therefore can agree to a reset."""
+        """Record that the peer's agent is alive, and can therefore agree to a tunnel reset."""
         # A slow peer's own reset is still to come, and would destroy a session that we made alone.
         self._extension_s = min(max(self._extension_s, now - self._asked_at), MAX_EXTENSION_S)
         if self.state is HandshakeState.ALONE:
@@ -144,18 +144,18 @@ class Handshake:
             self.deadline = now + timeout_s
 
     def on_round_trip_measured(self, now: float, timeout_s: float) -> None:
-        """Replace a deadline that was set while the peer's distance was unknown."""
+        """Recompute a handshake timeout that was set while the RTT to the peer was unknown."""
         if self.state in (HandshakeState.PASSIVE, HandshakeState.INITIATING):
             self.deadline = now + self._backoff_s(now, timeout_s)
 
     def postpone(self, now: float, until: float) -> None:
-        """Move a deadline that has passed. The delay does not count as the peer's silence."""
+        """Postpone an expired handshake timeout. The delay does not count as the peer's silence."""
         self._asked_at += until - now
         self.deadline = until
         self.is_postponed = True
 
     def on_deadline(self, now: float, timeout_s: float) -> bool:
-        """Take the next step; return whether an attempt has failed."""
+        """Advance the handshake after a timeout; return whether an attempt has failed."""
         if self.state is HandshakeState.DRAINING:
             self._negotiate(now, timeout_s)
             return False
@@ -179,21 +179,21 @@ class Handshake:
         return True
 
     def repeat_sync(self) -> None:
-        """Send our message again during a negotiation, because it has a new way to the peer."""
+        """Retransmit our reset (sync) message during a negotiation, because there is a new path."""
         self._is_sync_due |= self.state is HandshakeState.NEGOTIATING
 
     @property
     def is_sync_due(self) -> bool:
-        """Whether ``take_sync`` is to be called. Sending our message is consent to a reset."""
+        """Whether a tunnel reset message waits to be sent to the peer, which counts as consent."""
         return self._is_sync_due and self.state is not HandshakeState.DRAINING
 
     def take_sync(self) -> Sync:
-        """Return our message, and record that it was sent."""
+        """Return our reset (sync) message for the peer, and record that it was sent."""
         self._is_sync_due = False
         return self.agreement.message()
 
     def _negotiate(self, now: float, timeout_s: float) -> None:
-        """Send our message, and wait for the answer as long as the negotiation has taken."""
+        """Queue our tunnel reset message for the peer, with a timeout that grows on each repeat."""
         if self.state is not HandshakeState.NEGOTIATING:
             self._asked_at = now
             self._extension_s = 0.0
@@ -211,7 +211,10 @@ class Handshake:
         self.deadline = now + self._backoff_s(now, timeout_s)
 
     def _backoff_s(self, now: float, timeout_s: float) -> float:
-        """Give an attempt as long as all earlier attempts took, so that an overload dies down."""
+        """Return the next handshake timeout, in seconds: as long as all earlier attempts took.
+
+        It lies between ``timeout_s`` and ``retry_max_s``, and is shorter while the peer initiates.
+        """
         wait_s = min(self._settings.retry_max_s, now - self._started_at)
         if self.state is HandshakeState.PASSIVE:
             # Only our initiation may get through, so our turn must come before the peer's reset.

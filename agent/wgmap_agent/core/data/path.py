@@ -36,7 +36,7 @@ MAX_UNPROVEN_BYTES = 120
 
 
 class PathState(Enum):
-    """See the table in the module's docstring."""
+    """The state of path selection for a peer. See the table in the module's docstring."""
 
     ASSUMED = auto()
     CHECKING = auto()
@@ -53,7 +53,10 @@ class Path:
         is_relay: Callable[[IPAddress], bool],
         failback_s: float,
     ) -> None:
-        """``failback_s`` is the time until the best endpoint is tried again after a failover."""
+        """Start with the peer's best endpoint, which is assumed to work.
+
+        ``failback_s`` is the time until that endpoint is tried again after a failover.
+        """
         self.endpoints = endpoints  # as the map servers name them, the best first
         self.endpoint = next(iter(endpoints), None)  # in use
         self.state = PathState.ASSUMED
@@ -71,7 +74,7 @@ class Path:
 
     @property
     def is_searching(self) -> bool:
-        """Whether any endpoint may turn out to be the path."""
+        """Whether all of the peer's endpoints are being probed, as none is known to work."""
         return self.state is PathState.SEARCHING
 
     @property
@@ -107,7 +110,7 @@ class Path:
         return tuple(endpoint for endpoint in known if endpoint is not None)
 
     def targets(self, *, is_repeat: bool = False) -> tuple[Endpoint, ...]:
-        """Return the endpoints to which a message goes."""
+        """Return the endpoints to which an early message for the peer is sent."""
         if not self.is_searching:
             return () if self.endpoint is None else (self.endpoint,)
         if self._observed is None or is_repeat:
@@ -115,11 +118,14 @@ class Path:
         return (self._observed,)
 
     def allows(self, size: int) -> bool:
-        """Return whether a packet of this many bytes may be sent during a search."""
+        """Return whether a packet of this size may be sent while the peer's endpoints are probed.
+
+        Only small ones may if an endpoint is unregistered and unverified, to prevent amplification.
+        """
         return self._observed in (None, *self.endpoints) or size <= MAX_UNPROVEN_BYTES
 
     def on_contact(self, *, expects_nat: bool) -> None:
-        """Forget the proof of the path, because one side has no session or gets no replies."""
+        """Mark the path as unverified, because one side has no session or gets no replies."""
         if expects_nat or self.is_relayed:
             self._begin_search()
         elif self.state is PathState.CONFIRMED:
@@ -132,11 +138,11 @@ class Path:
         self.abandoned_relay = None
 
     def on_packet_timeout(self, now: float) -> None:
-        """Handle an early packet without an acknowledgement. Its repeat serves as the probe."""
+        """Handle an unacknowledged early packet. Its retransmission serves as the path probe."""
         self._widen_search(now)
 
     def on_handshake_timeout(self, now: float, attempts: int) -> None:
-        """Handle a failed handshake. If probes have failed too, they may be blocked."""
+        """Try other endpoints after a handshake timeout, also if probes failed or are blocked."""
         if self._widen_search(now):
             self._probes = self.candidates()
         elif self.is_searching:
@@ -145,7 +151,7 @@ class Path:
                 self._use(now, turns[attempts % len(turns)])
 
     def on_silence(self, since: float, *, expects_nat: bool) -> None:
-        """Handle data that has lacked a reply for too long ``since`` that time."""
+        """Verify the path, because sent data has had no reply ``since`` that time."""
         if self.state is PathState.CONFIRMED and self.confirmed_at >= since:
             return  # The path works, so the data needed no reply.
         if (
@@ -180,7 +186,7 @@ class Path:
         return True
 
     def try_better(self, now: float) -> bool:
-        """Probe better endpoints from time to time; return whether the peer must take part."""
+        """Periodically probe better endpoints (failback); return whether the peer must too."""
         if now < self._failback_at or not (self.is_relayed or self.endpoint in self.endpoints[1:]):
             return False
         self._failback_at = now + self._failback_s
@@ -215,7 +221,7 @@ class Path:
         return True
 
     def on_answer(self, now: float, source: Endpoint) -> bool:
-        """Process the source of an acknowledgement; return whether the endpoint has changed."""
+        """Use the source of a peer's ACK as its endpoint if needed; return whether that changed."""
         if source not in self.candidates():  # Nothing was sent there, so it proves nothing.
             self.on_message(source)
             return False
@@ -238,7 +244,7 @@ class Path:
         return is_changed
 
     def on_interface_dump(self, now: float, asked: float, endpoint: Endpoint | None) -> None:
-        """Follow the endpoint that WireGuard used at the time ``asked``."""
+        """Adopt the peer's endpoint from a WireGuard dump that was requested at ``asked``."""
         if endpoint is None or asked < self.changed_at + HOLD_S:
             return
         if self.is_relayed or not self._is_relay(endpoint):
@@ -255,7 +261,7 @@ class Path:
         return endpoint is not None and self._is_relay_address(endpoint.address)
 
     def _widen_search(self, now: float) -> bool:
-        """Add all direct endpoints, and later the relay; return whether any was added."""
+        """Extend probing to all direct endpoints, and later the relay; return whether it grew."""
         if self.state in (PathState.ASSUMED, PathState.CHECKING):
             self._begin_search()
             self._direct_since = now if self.has_relay else None

@@ -28,7 +28,7 @@ VALID_S = 60.0  # Then a result is checked again, if the tunnel carries large pa
 
 
 class MtuState(Enum):
-    """See the table in the module's docstring."""
+    """The state of path MTU discovery. See the table in the module's docstring."""
 
     UNKNOWN = auto()
     VERIFYING = auto()
@@ -71,7 +71,7 @@ class PathMtu:
         self._probes = (interface_mtu, TINY)
 
     def expire(self) -> None:
-        """Distrust the result, because data gets no reply."""
+        """Invalidate the measured path MTU, because data gets no reply."""
         self.state = MtuState.UNKNOWN
 
     def on_answer(self, size: int) -> None:

@@ -1,6 +1,6 @@
 """The messages between two agents: early packets, probes, acknowledgements and syncs.
 
-This module begins contacts, authenticates each message, charges it to its peer's share, and passes
+This module begins contacts, verifies each message, charges it to its peer's CPU share, and passes
 it to the state machine that it concerns. ``early_crypto`` describes the messages.
 """
 
@@ -28,8 +28,9 @@ from wgmap_agent.core.prefixes import is_within
 from wgmap_agent.core.types import Attachment, Identity, Saved
 
 OPENER = b"\xff"  # It opens our firewall or NAT, and WireGuard drops it (RFC 3948, section 2.3).
-PREFIXES_PER_UNIT = 4  # So many prefixes cost as much of a peer's share as one message.
-PROBE_BYTES_PER_UNIT = 50  # the same for the MTU probes that we send to it
+PREFIXES_PER_UNIT = 4  # This many prefixes cost as much of a peer's CPU share as one message.
+# This many bytes of our MTU probes to a peer cost as much as one message.
+PROBE_BYTES_PER_UNIT = 50
 _ID_BYTES = 8
 _IP_VERSIONS = frozenset((4, 6))
 _ANSWERS = MessageType.ACKNOWLEDGEMENT, MessageType.MTU_ANSWER
@@ -37,7 +38,7 @@ _EVENTS = {Purpose.CONTACT: Event.CONTACT, Purpose.REVALIDATE: Event.DOUBT}
 
 
 class PeerProtocol:
-    """This agent's side of the exchange with all other agents."""
+    """This agent's side of the agent-to-agent protocol: early packets, probes and tunnel resets."""
 
     def __init__(  # noqa: PLR0913
         self,
@@ -65,7 +66,7 @@ class PeerProtocol:
     # Beginning contacts
 
     def on_lookup(self, now: float, tunnel: Tunnel, nonce: int) -> None:
-        """Begin the contact of our own lookup, or confirm it when the lookup is answered."""
+        """Begin a tunnel setup (contact) when we look a peer up, or continue it on the reply."""
         contact = self.contacts.with_id(nonce).get(tunnel)
         if contact is None:
             contact = self.contacts.propose(now, tunnel, nonce)
@@ -80,7 +81,7 @@ class PeerProtocol:
         self._replay_held_messages(now, nonce)
 
     def on_notification(self, now: float, tunnel: Tunnel, nonce: int) -> None:
-        """Begin a peer's contact, of which a map server has notified us."""
+        """Join the tunnel setup (contact) that a peer began, as a map server has notified us."""
         event = _EVENTS[purpose_of(nonce)]
         if contact := self.contacts.with_id(nonce).get(tunnel):
             # The peer's first message was faster than the server, and may have used a former key.
@@ -117,7 +118,7 @@ class PeerProtocol:
         self._replay_held_messages(now, nonce)
 
     def _use(self, now: float, contact: Contact) -> int:
-        """Send everything that waits in a new contact; return the number of repeated packets."""
+        """Send all queued messages with a new contact's keys; count the retransmissions."""
         tunnel = contact.tunnel
         if self.flows.assign(tunnel):
             tunnel.is_wanted = tunnel.phase is not Phase.UP
@@ -127,7 +128,7 @@ class PeerProtocol:
         return self.flows.on_contact(contact)
 
     def _open_firewall(self, contact: Contact) -> None:
-        """Write to a peer that began a contact, so that its messages can come in."""
+        """Send to a peer that began a contact, to open our firewall or NAT for its messages."""
         path = contact.tunnel.path
         if path.is_searching and not self.flows.has_early_packets(contact.tunnel):
             self._probe(contact, path.targets())
@@ -135,7 +136,7 @@ class PeerProtocol:
             self._context.replies.early += [(to, lambda: OPENER) for to in path.targets()]
 
     def _on_peer_event(self, now: float, tunnel: Tunnel, event: Event) -> None:
-        """Pass on an event that the peer has caused, and charge the peer for its consequences."""
+        """Pass a peer-triggered event to its tunnel, and charge it to the peer's CPU quota."""
         self._tunnels.on(event, now, tunnel)
         if tunnel.has_output:
             self._charge_event(now, tunnel)
@@ -164,7 +165,7 @@ class PeerProtocol:
                 self.contacts.send(seals, MessageType.MTU_PROBE, size, bytes(size), [endpoint])
 
     def seal_sync(self, now: float, tunnel: Tunnel) -> list[tuple[Endpoint, bytes]]:
-        """Return our sync message for a peer, with each endpoint that it goes to."""
+        """Return our encrypted reset (sync) message for a peer, with each target endpoint."""
         contact = self._any_contact(now, tunnel)
         payload = tunnel.handshake.take_sync().encode()
         return [
@@ -174,7 +175,10 @@ class PeerProtocol:
         ]
 
     def _any_contact(self, now: float, tunnel: Tunnel) -> Contact:
-        """Return the current contact, or a new one that causes nothing at the peer."""
+        """Return a contact whose keys can encrypt a message to a peer: the current or a new one.
+
+        A new one does not make the peer set up the tunnel again.
+        """
         contact = self.contacts.current(now, tunnel)
         return contact or self.contacts.propose(
             now, tunnel, self._nonces.issue(now, Purpose.REFRESH)
@@ -198,7 +202,7 @@ class PeerProtocol:
             self._context.counters["early_rejected"] += 1
 
     def _authenticate(self, now: float, source: Endpoint, header: Header, data: bytes) -> bool:
-        """Find the contact of a message and process it; return False if it is rejected."""
+        """Decrypt a peer's early message and process it; return False if it is rejected."""
         if not self.contacts.with_id(header.contact):
             self._accept_from_known_peer(now, source, header, data)
         contacts = self.contacts.with_id(header.contact)
@@ -207,14 +211,15 @@ class PeerProtocol:
         for tunnel, contact in contacts.items():
             payload = None if tunnel.phase is Phase.CLOSED else contact.open(data)
             if payload is not None:
-                # Only authentic messages are charged, or anybody could spend a peer's share.
+                # Only authentic messages are charged, or an attacker could use up a peer's CPU
+                # share.
                 return tunnel.admit(now, 1) and self._process(now, source, header, contact, payload)
         return False
 
     def _accept_from_known_peer(
         self, now: float, source: Endpoint, header: Header, data: bytes
     ) -> None:
-        """Begin the contact of a known peer without a notification."""
+        """Accept a contact from a known peer's first message, without a server's notification."""
         is_probe = header.number == PROBE_NUMBER
         event = None
         if header.type == MessageType.PACKET and not is_probe:
@@ -276,12 +281,12 @@ class PeerProtocol:
             self._context.replies.deliver.append(packet)
         if number == PROBE_NUMBER or tunnel.expects_nat:  # The peer's search waits for it.
             self._acknowledge(now, contact, number, source)
-        else:  # Nobody waits for it, and it would take the processor from the packet's recipient.
+        else:  # The ACK is not urgent, and would take the CPU from the packet's recipient.
             self._context.timers.call_at(now, self._acknowledge, contact, number, source)
         return True
 
     def _may_deliver(self, contact: Contact, packet: bytes) -> bool:
-        """Return whether a packet is allowed: like WireGuard, we check its inner addresses."""
+        """Return whether an early packet's inner addresses pass anti-spoofing, as in WireGuard."""
         is_within_limit = len(contact.received) <= self._settings.max_early_packets
         if not (self.flows.allows_early and contact.is_fresh and is_within_limit):
             return False

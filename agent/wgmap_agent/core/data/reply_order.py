@@ -1,10 +1,11 @@
-"""Keeps a slow Map-Reply from undoing what this host has learned since its request (ADR 41).
+"""Keeps a delayed Map-Reply from restoring rights that a newer message has removed (ADR 41).
 
 Grants have no version, and a closed tunnel forgets its Map-Versions. So replies are ordered by this
-host's clock. A reply is *overtaken* if news of its peer has arrived since the request was sent, and
-it gives that peer a right which the peer does not hold now. The agent discards it, and asks again.
+host's clock. A reply is *overtaken* if an update about its peer has arrived since the request was
+sent, and it gives that peer a right which the peer does not hold now. The agent discards it, and
+repeats the lookup.
 
-A reply that gives nothing new is never overtaken, so no peer can keep a right by causing news.
+A reply that adds no right is never overtaken, so no peer can keep a right by causing updates.
 """
 
 from typing import TypeAlias
@@ -20,7 +21,7 @@ Subject: TypeAlias = int | PublicKey | IPNetwork  # a peer's ID or data key, or 
 
 
 class ReplyOrder:
-    """The time of the last news of each peer."""
+    """The time of the last update about each peer, by which stale Map-Replies are detected."""
 
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
@@ -28,11 +29,11 @@ class ReplyOrder:
         self._news_of_all_at = -NEVER
 
     def on_news(self, now: float, subject: Subject) -> None:
-        """Record that a subject has lost a right, or that a quorum has stated its rights."""
+        """Record that a peer or prefix has lost a right, or that a quorum has stated its rights."""
         self._news_at.pop(subject, None)
         self._news_at[subject] = now
         if len(self._news_at) > self._settings.max_tunnels:
-            # An evicted time counts for all peers, so a flood of news erases no withdrawal.
+            # An evicted time counts for all peers, so a flood of updates erases no withdrawal.
             evicted_at = self._news_at.pop(next(iter(self._news_at)))
             self._news_of_all_at = max(self._news_of_all_at, evicted_at)
 
@@ -43,10 +44,13 @@ class ReplyOrder:
     def is_overtaken(
         self, now: float, asked_at: float, mapping: Mapping, held: Mapping | None
     ) -> bool:
-        """Return whether a reply's mapping must be discarded. ``held`` is that of its tunnel."""
+        """Return whether a delayed Map-Reply would restore rights that a newer update has removed.
+
+        ``held`` is the mapping that the peer's tunnel has now.
+        """
         current_at = asked_at
         if now - asked_at > self._settings.staleness_s:
-            # Its server may have lagged too, and on this line a correction would take seconds.
+            # Its server may have lagged too, and on this slow link a correction would take seconds.
             current_at -= self._settings.staleness_s
         news_at = self._news_of_all_at
         for subject in (mapping.peer_id, mapping.key, *mapping.prefixes):

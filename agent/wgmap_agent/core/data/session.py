@@ -10,7 +10,7 @@ KEEPALIVE_BYTES = 32  # A keepalive gets no reply, so it does not count as data.
 
 
 class Activity(NamedTuple):
-    """The difference between two dumps."""
+    """The handshake and the traffic of one WireGuard peer between two dumps of the interface."""
 
     has_handshake: bool
     sent: int  # bytes
@@ -19,7 +19,7 @@ class Activity(NamedTuple):
 
 @dataclass(slots=True)
 class Session:
-    """The interface's counters for one peer, and the times that follow from them."""
+    """WireGuard's traffic counters for one peer, and the times of activity derived from them."""
 
     last_dump: PeerState | None = None  # None also after a reset, which clears the counters
     dumped_at: float = 0.0
@@ -28,7 +28,7 @@ class Session:
     unanswered_since: float = NEVER  # Data was sent since then, and nothing was received.
 
     def on_dump(self, now: float, state: PeerState) -> Activity:
-        """Process a dump, and return the activity since the previous one."""
+        """Process a peer's WireGuard counters, and return its activity since the previous dump."""
         previous = self.last_dump
         if previous is None:
             activity = Activity(bool(state.last_handshake), state.tx_bytes, state.rx_bytes)

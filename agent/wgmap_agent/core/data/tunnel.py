@@ -40,7 +40,7 @@ class Phase(StrEnum):
 
 
 class Event(StrEnum):
-    """The inputs of the transition table."""
+    """The events that drive a tunnel's state machine."""
 
     CONTACT = auto()  # One side has packets and no session.
     DOUBT = auto()  # The peer has a session, and gets no replies.
@@ -59,7 +59,10 @@ class Event(StrEnum):
 
 
 class Action(StrEnum):
-    """The side effects of a transition. ``Agent`` carries out all but the first two."""
+    """The side effects of a tunnel's state transition.
+
+    The tunnel itself executes RESET and RETRY, and ``Agent`` the others.
+    """
 
     RESET = auto()  # Distrust the session, and ask the peer for a reset.
     RETRY = auto()  # Take the handshake's next step.
@@ -95,7 +98,7 @@ TABLE: dict[Event, tuple[tuple[Phase | Action, ...], ...]] = {
 
 @dataclass(slots=True)
 class OwnEnd:
-    """This host's end of all tunnels, which they share."""
+    """The local properties that all tunnels share, such as our key and the interface's MTU."""
 
     key: PublicKey
     is_restricted: bool  # The network allows only the map servers' port.
@@ -106,7 +109,7 @@ class OwnEnd:
 
 
 class Tunnel:
-    """A peer that has a place on the data interface."""
+    """The state machine of the data tunnel to one WireGuard peer."""
 
     def __init__(
         self, context: Context, attachment: Attachment, own: OwnEnd, mapping: Mapping, now: float
@@ -132,7 +135,8 @@ class Tunnel:
         self._actions: set[Phase | Action] = set()
         self._revalidated_at = -NEVER
         self._pause_at = NEVER  # unless more data arrives by then
-        self._paid_until = 0.0  # when the peer's share will have covered the work that it caused
+        # when the peer's CPU share will have covered the work that it caused
+        self._paid_until = 0.0
 
     # Outputs
 
@@ -160,7 +164,7 @@ class Tunnel:
         return bool(self._attachment.outside or is_restricted or self.mapping.has_nat)
 
     def may_be_exit_for(self, version: int) -> bool:
-        """Return whether the servers call the peer an exit, unless it declines an IP version."""
+        """Return whether the peer is an authorised exit node that may forward an IP version."""
         is_declined = self.exit_versions is not None and version not in self.exit_versions
         return self.mapping.is_exit and not is_declined
 
@@ -208,14 +212,14 @@ class Tunnel:
         silence_s = now - self.session.unanswered_since
         return self.phase is Phase.UP and silence_s > self._settings.quiet_s
 
-    # The peer's share of our processor
+    # The peer's share of our CPU
 
     def charge(self, now: float, cost: int) -> None:
-        """Count work that the peer has caused, in early messages. It may overdraw its share."""
+        """Charge work to the peer's CPU quota, in units of one early message. It may overdraw."""
         self._paid_until = max(self._paid_until, now) + cost / self._settings.share_per_s
 
     def admit(self, now: float, cost: int) -> bool:
-        """Charge work that the peer asks for; return False if its share is used up."""
+        """Charge work that the peer requests; return False if its CPU quota is used up."""
         if self._paid_until - now >= self._settings.share_burst_s:
             self._counters["peer_rate_limited"] += 1
             return False
@@ -225,7 +229,7 @@ class Tunnel:
     # Inputs
 
     def on(self, event: Event, now: float) -> None:
-        """Process an event according to the table."""
+        """Process an event according to the tunnel's transition table."""
         is_hopeless = now - self.since > self._settings.handshake_timeout_s
         if event is Event.TIMEOUT and self.phase is Phase.PENDING and is_hopeless:
             self._counters["tunnel_setup_timed_out"] += 1
@@ -255,7 +259,10 @@ class Tunnel:
             self.on(Event.KEY, now)
 
     def on_contact(self) -> None:
-        """Record that a contact has begun, so that no lookup is needed for that."""
+        """Cancel the planned lookup of the peer, because a tunnel setup (contact) has begun.
+
+        The message of an ongoing tunnel reset is sent again.
+        """
         self._actions.discard(Action.LOOK_UP)
         self.handshake.repeat_sync()
 
@@ -282,7 +289,7 @@ class Tunnel:
             self.handshake.repeat_sync()
 
     def on_sync(self, now: float, sync: Sync) -> None:
-        """Process the peer's message about a reset."""
+        """Process the peer's message in the negotiation of a tunnel reset."""
         agreement = self.handshake.agreement
         if agreement.is_request(sync) or self.handshake.state is HandshakeState.STALE:
             self.on(Event.PEER, now)
@@ -293,13 +300,13 @@ class Tunnel:
             self._on_reset()
 
     def search(self) -> None:
-        """Search for a path after our own move, if the peer must open a NAT for us."""
+        """Probe all of the peer's endpoints after our address change, if a NAT or relay is used."""
         if self.phase is Phase.UP and (self.expects_nat or self.path.is_relayed):
             self.path.search()
             self._actions.add(Action.REVALIDATE)
 
     def on_interface_dump(self, state: PeerState | None, asked: float, now: float) -> None:
-        """Process the interface's entry for the peer, if any, as of the time ``asked``."""
+        """Process the peer's state, if any, in a WireGuard dump that was requested at ``asked``."""
         if asked <= max(self.since, self.handshake.changed_at):
             return  # The dump may be older than our last change of the interface.
         if state is None:
@@ -372,10 +379,10 @@ class Tunnel:
             self._on_reset()
 
     def _repeats_lookups(self, now: float) -> bool:
-        """Return whether the retries of a pending tunnel begin contacts.
+        """Return whether each handshake retry of a pending tunnel also sends a new lookup.
 
-        A contact reopens the peer's end. An end without packets stops halfway to its timeout, and
-        so before the end that it has reopened times out, or they would reopen each other for ever.
+        A lookup makes the peer reopen its side of the tunnel. So a side that has no packets to send
+        stops at half its timeout, or the two agents would keep reopening each other for ever.
         """
         return self.is_wanted or now - self.since < self._settings.handshake_timeout_s / 2
 
@@ -388,7 +395,7 @@ class Tunnel:
         return self._own.key < self.mapping.key
 
     def _may_initiate(self, asked: float) -> bool:
-        """Return whether it is our turn in a handshake that no reset has preceded."""
+        """Return whether this side may send the initiation of a handshake that follows no reset."""
         handshake = self.handshake
         is_first = handshake.state is HandshakeState.PASSIVE and handshake.changed_at == self.since
         # The peer's interface drops an initiation until its agent has added us.
@@ -410,7 +417,7 @@ class Tunnel:
             self._measure_mtu(now)
 
     def _check_session(self, now: float) -> None:
-        """Find out whether an established session is in use, quiet, lost or over."""
+        """Classify an established WireGuard session as active, quiet, lost or expired."""
         settings = self._settings
         unanswered_since = self.session.unanswered_since
         if now - self.session.established_at > settings.expires_s:

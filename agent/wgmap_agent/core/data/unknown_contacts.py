@@ -1,4 +1,4 @@
-"""Early messages that arrived before the notification of their contact.
+"""Buffers early messages that arrive before the map server's notification of their contact.
 
 They cannot be authenticated yet, so they are counted by source, and within an IPv6 source by
 subnet. When the queue is full, the sender with the most loses a message.
@@ -24,7 +24,7 @@ class HeldMessage:
 
 
 class UnknownContacts:
-    """Holds a limited number of messages for one to two ``repeat_s``, until senders repeat."""
+    """Buffers early messages of unknown contacts for one to two ``repeat_s``, up to a limit."""
 
     def __init__(self, context: Context, attachment: Attachment) -> None:
         self._context = context
@@ -35,10 +35,12 @@ class UnknownContacts:
         return len(self._queue)
 
     def hold(self, now: float, contact: int, source: Endpoint, data: bytes) -> bool:
-        """Hold a message of the contact with this ID; return False if there is no room for it."""
+        """Buffer an early message of the contact with this ID; return False if it is dropped."""
         settings = self._context.settings
         sender = self._sender(source.address)
-        if len(self) >= settings.max_unknown_packets and not self._make_room(sender):
+        if len(self) >= settings.max_unknown_packets and not self._evict_from_largest_sender(
+            sender
+        ):
             return False
         expires_at = now + settings.repeat_s
         self._queue.add((*sender, HeldMessage(contact, source, data, expires_at)))
@@ -47,7 +49,7 @@ class UnknownContacts:
         return True
 
     def take(self, contact: int) -> list[HeldMessage]:
-        """Return and remove the messages of a contact."""
+        """Remove and return the early messages that were buffered for a contact ID."""
         return self._remove([item for item in self._queue if item[-1].contact == contact])
 
     def _sender(self, address: IPAddress) -> tuple[bytes, bytes]:
@@ -55,8 +57,11 @@ class UnknownContacts:
             return address.packed, address.packed
         return source_of(address), source_of(address, SUBNET_PREFIX)
 
-    def _make_room(self, sender: tuple[bytes, bytes]) -> bool:
-        """Drop the newest message of the largest sender, unless ``sender`` would overtake it."""
+    def _evict_from_largest_sender(self, sender: tuple[bytes, bytes]) -> bool:
+        """Evict the newest message of the source that has most buffered; return whether one went.
+
+        Nothing is evicted if ``sender``, which needs the room, would then have more.
+        """
         last = self._queue.last_of_largest()
         levels = 2 if last[0] == sender[0] else 1  # Subnets compete only within their source.
         if self._queue.count(last[:levels]) <= self._queue.count(sender[:levels]) + 1:

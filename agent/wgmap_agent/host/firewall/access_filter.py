@@ -78,7 +78,7 @@ BASE_CHAINS = {  # with the chain to which each leads
     ): "programs",
     BaseChain(Hook.POSTROUTING, _AFTER_SNAT, "ACL for replies to peers, after SNAT"): "outbound",
 }
-# Answers to one address without a tunnel that the agent hears of. A stream to a peer that has lost
+# Answers to one address without a tunnel that reach the agent. A stream to a peer that has lost
 # its rights must not crowd out the others.
 ANSWERS_PER_S = 5
 _METERS = [Meter(f"clients{version}", version, MAX_SENDERS, timeout_s=2) for version in (4, 6)]
@@ -100,17 +100,20 @@ _WAIT_FOR_GRANTS = _OPENER_UNKNOWN + _IS_TCP + COUNT_DENIED + DROP
 
 
 class Listing(NamedTuple):
-    """The content of a table."""
+    """The content of an ACL table, as read from the kernel."""
 
     rules: list[nftrules.ListedRule]
     chains: dict[IPNetwork, str]  # the chain of each source prefix
 
 
 class AccessFilter(TwinTables):
-    """The filter of the data interface. Methods raise NetworkError."""
+    """The nftables ACL filter on the data interface. Methods raise NetworkError."""
 
     def __init__(self, name: str, interface: str, *, beside: TableOwner | None = None) -> None:
-        """See ``TableOwner``. ``interface`` is the data interface."""
+        """Open the netlink sockets for the ACL table ``name``, without writing any rules yet.
+
+        ``interface`` is the data interface. For ``beside``, see ``TableOwner``.
+        """
         super().__init__(name, beside=beside)
         with ExitStack() as stack:
             stack.callback(self.close)
@@ -127,7 +130,7 @@ class AccessFilter(TwinTables):
     # Reading
 
     def read_grants(self) -> dict[IPNetwork, str] | None:
-        """Return the grants in the table that a former run has left, or None if there is none."""
+        """Return the grants in the previous run's ACL table, or None if it has left no table."""
         rules, chains = self._list(self.name)
         words = defaultdict[str, set[str]](set)
         for rule in rules:
@@ -136,14 +139,17 @@ class AccessFilter(TwinTables):
         return grants if rules else None
 
     def take_answers(self) -> list[Header]:
-        """Return the addresses of the next answers that were dropped for want of a tunnel.
+        """Return the addresses of the next outgoing replies that were dropped for lack of a tunnel.
 
         Raises BlockingIOError if there are none, and OSError after an overflow.
         """
         return [read_addresses(logged.packet) for logged in self.answers.take() if logged.packet]
 
     def is_intact(self) -> bool:
-        """Return whether the lasting table equals the owned one. It may run in another thread."""
+        """Return whether no other program has changed the ACL table. It may run in a thread.
+
+        The table is compared with its twin, a copy that only this process can change.
+        """
         self._recent = set()
         rules, chains = self._list(self.name)
         if not self._has_twin:
@@ -171,9 +177,11 @@ class AccessFilter(TwinTables):
         pools: Collection[IPNetwork],
         overlay: Collection[IPNetwork],
     ) -> None:
-        """Like ``write``. If there was no filter, also adopt the open connections in ``overlay``.
+        """Write the ACL tables when the filter starts.
 
-        The calling thread must be in the filter's network namespace.
+        If there were none, also enter the host's open TCP connections in ``overlay`` into
+        conntrack, so that the filter knows who opened them. The calling thread must be in the
+        filter's network namespace.
         """
         if self.is_in_force() and not self._was_adoption_interrupted():
             self.write(grants, own_prefixes, pools)
@@ -195,10 +203,11 @@ class AccessFilter(TwinTables):
         *,
         picks_up: bool = True,
     ) -> None:
-        """Replace both tables in one transaction. An exit's prefixes include default routes.
+        """Replace the ACL table and its flush-proof copy in one nftables transaction.
 
-        ``pools`` are those of ``own_prefixes`` in which a gateway has its devices. Without
-        ``picks_up``, segments of untracked TCP connections are dropped, and TCP repeats them.
+        On an exit node, ``own_prefixes`` include the default routes. ``pools`` are those of
+        ``own_prefixes`` in which a gateway has its devices. Without ``picks_up``, segments of
+        untracked TCP connections are dropped, and TCP repeats them.
         """
         if not self.answers.is_subscribed:
             self.answers.subscribe(group_of(self._interface), IPV6_HEADER_BYTES)
@@ -210,14 +219,14 @@ class AccessFilter(TwinTables):
         self._replace([*layout, *self._changes(grants, grants)], self._hooks)
 
     def update(self, grants: Mapping[IPNetwork, str], changed: Iterable[IPNetwork]) -> None:
-        """Apply the entries of some prefixes to the tables that ``write`` has made."""
+        """Update the ACL entries of some prefixes in the tables that ``write`` has made."""
         messages = list(self._changes(grants, changed))
         if not messages:
             return
         try:
             self._change(messages)
             is_due = list(self._sets.values()).count(0) > MAX_UNUSED_SETS
-        except NetworkError:  # Another program has removed or changed the lasting table.
+        except NetworkError:  # Another program has removed or changed the persistent table.
             is_due = True
         if is_due:
             self.write(grants, self._own_prefixes, self._pools)
@@ -246,7 +255,10 @@ class AccessFilter(TwinTables):
                 yield new_rule(chain, rule)
 
     def _programs_chain(self) -> Iterator[Message]:
-        """Keep a gateway's programs from posing as devices. In IPv6 any user can forge a source."""
+        """Build the chain that drops a gateway's local packets with a device's source address.
+
+        In IPv6, any local user can forge a source address.
+        """
         yield nftrules.new_chain("programs")
         for pool in self._pools:
             for hole in _holes_in_pool(pool, self._own_prefixes, self._pools):
@@ -264,7 +276,10 @@ class AccessFilter(TwinTables):
     def _changes(
         self, grants: Mapping[IPNetwork, str], changed: Iterable[IPNetwork]
     ) -> Iterator[Message]:
-        """Record the new chains of some prefixes, and yield the messages that set them."""
+        """Yield the netlink messages that move the ``changed`` prefixes to their new ACL chains.
+
+        The new chain of each prefix is also recorded in memory.
+        """
         known_sets = len(self._sets)
         elements = []
         for prefix in changed:
@@ -318,7 +333,7 @@ class AccessFilter(TwinTables):
         yield from record_grants(chain, grants)
 
     def _dispatch(self) -> Iterator[Message]:
-        """Choose the chain as WireGuard chooses the peer: only the longest prefix counts."""
+        """Select a peer's ACL chain by longest prefix match, as WireGuard selects the peer."""
         turned = _SOURCES + _TURNED
         yield from map(nftrules.flush_chain, (_SOURCES, turned, _RESPONDERS))
         for prefix_set in sorted(self._sets, key=lambda each: -each.prefixlen):
@@ -336,7 +351,7 @@ class AccessFilter(TwinTables):
 
 
 def _judging_rules() -> dict[str, list[bytes]]:
-    """Return the rules of the chains that choose the grants for a packet, and refuse the rest."""
+    """Return the rules of the chains that select a packet's grants, and reject the rest."""
     is_related = nftrules.has_state(State.RELATED)
     errors = [is_related + nftrules.has_protocol(each) + ACCEPT for each in (ICMP, ICMPV6)]
     to_turned = _OPENER_UNKNOWN + nftrules.jump(_SOURCES + _TURNED)
@@ -374,14 +389,17 @@ def _judging_rules() -> dict[str, list[bytes]]:
 
 
 def _pick_up_rules(*, picks_up: bool) -> list[Message]:
-    # A new entry has room for labels only while some rule sets one, so both forms do.
+    # A new conntrack entry has space for labels only while some rule sets one, so both forms do.
     label = nftrules.set_label(MIDWAY)
     rule = new_rule(_PICK_UP, label) if picks_up else new_rule(_PICK_UP, label + DROP, _ADOPTING)
     return [nftrules.flush_chain(_PICK_UP), rule]
 
 
 def routed_chain(name: str, server: End) -> Iterator[Message]:
-    """Yield a chain that accepts a connection if its end ``server`` is not this host itself."""
+    """Yield an nftables chain that accepts a connection only if its server is another host.
+
+    ``server`` says which end of the conntrack entry is the server.
+    """
     is_turned = server is End.SOURCE
     to_server = nftrules.IS_REPLY if is_turned else nftrules.IS_ORIGINAL
     from_server = nftrules.IS_ORIGINAL if is_turned else nftrules.IS_REPLY
@@ -391,9 +409,10 @@ def routed_chain(name: str, server: End) -> Iterator[Message]:
 
 
 def verdict_of(scope: Scope, routed: str) -> bytes:
-    """Return the end of a group's rules. ``routed`` is the name of a ``routed_chain``.
+    """Return the nftables verdict for packets that match a grant: accept, or jump to ``routed``.
 
-    A grant for a network opens no address of this host. One for a single address does.
+    A grant for a network must open no address of this host, which the chain ``routed`` checks. A
+    grant for a single address accepts at once.
     """
     is_for_network = scope.destination is not None and scope.destination.num_addresses > 1
     return nftrules.jump(routed) if is_for_network else ACCEPT
@@ -410,7 +429,7 @@ def _matches(
     own_prefixes: Collection[IPNetwork],
     pools: Collection[IPNetwork],
 ) -> Iterator[bytes]:
-    """Yield the expressions that match a group's connections, for each of its destinations."""
+    """Yield an nftables match for each destination of some grants that differ only in ports."""
     for destination in _destinations(scope.destination, own_prefixes):
         if scope.source and scope.source.version != destination.version:
             continue
@@ -427,14 +446,17 @@ def _matches(
 
 
 def _reply_matches(scope: Scope, ports: PortSet) -> Iterator[bytes]:
-    """Yield the expressions that match the replies from a group's services."""
+    """Yield the nftables matches for replies from the protocol and ports that some grants allow."""
     has_port = ports.match(nftrules.LOAD_REPLY_SOURCE_PORT)
     for protocol in (ICMP, ICMPV6) if scope.protocol == ICMP else (scope.protocol,):
         yield b"" if protocol == ANY_PROTOCOL else nftrules.has_protocol(protocol) + has_port
 
 
 def _destinations(part: IPNetwork | None, own_prefixes: Collection[IPNetwork]) -> list[IPNetwork]:
-    """Return this host's own addresses, or the overlaps of its networks with ``part``."""
+    """Return the prefixes of this host that a grant with the destination ``part`` opens.
+
+    These are the overlaps of its routed networks with ``part``, or for None, its own addresses.
+    """
     if part is None:
         return [prefix for prefix in own_prefixes if prefix.num_addresses == 1]
     networks = [prefix for prefix in own_prefixes if prefix.num_addresses > 1]
@@ -446,7 +468,10 @@ def _destinations(part: IPNetwork | None, own_prefixes: Collection[IPNetwork]) -
 def _holes_in_pool(
     part: IPNetwork, own_prefixes: Collection[IPNetwork], pools: Collection[IPNetwork]
 ) -> list[IPNetwork]:
-    """Return the gateway's own addresses and LANs in ``part``, if that stands for devices."""
+    """Return the prefixes to exclude from a grant whose destination ``part`` is in a device pool.
+
+    These are the gateway's own addresses and LANs inside ``part``, which belong to no device.
+    """
     holes = [each for each in own_prefixes if each not in pools and is_covered(each, pools)]
     lans = [hole for hole in holes if hole.num_addresses > 1]
     if is_covered(part, lans) or not is_covered(part, pools):

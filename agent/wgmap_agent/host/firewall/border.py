@@ -1,9 +1,9 @@
-"""The border of the overlay on a host: the ways in and out for packets with an overlay address.
+"""Anti-spoofing on a host: where packets with an overlay address may enter and leave.
 
-Programs and access rules trust an overlay address because WireGuard has checked it. But Linux takes
-any source, and each of its own addresses, on any interface. So these chains name what may pass, and
-drop the rest; docs/packet-filter.md shows them as tables. They track no connections. Start reading
-at ``chains``.
+Programs and access rules trust an overlay address because WireGuard has checked it. But Linux
+accepts any source, and each of its own addresses, on any interface. So these chains list what is
+accepted, and drop the rest; docs/internals/packet-filter.md shows them as tables. They track no
+connections. Start reading at ``chains``.
 """
 
 import ipaddress
@@ -28,7 +28,7 @@ from wgmap_agent.host import marks
 from wgmap_agent.host.firewall import drops
 from wgmap_agent.host.firewall.chains import LAST_PRIORITY, LINK_SCOPE
 
-BASE_CHAINS = "arrivals", "users", "departures"
+BASE_CHAINS = "prerouting", "local_antispoof", "postrouting"
 DHCP_CLIENT_PORT = 68
 DHCP_SERVER_PORT = 67
 TO_DHCP_SERVER = f"udp sport {DHCP_CLIENT_PORT} udp dport {DHCP_SERVER_PORT}"
@@ -36,12 +36,12 @@ NEIGHBOUR_DISCOVERY = "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert }"
 _FROM_DHCP_SERVER = f"udp sport {DHCP_SERVER_PORT} udp dport {DHCP_CLIENT_PORT}"
 _UNSPECIFIED = ipaddress.ip_network("0.0.0.0/32"), ipaddress.ip_network("::/128")
 _FIRST_CLIENT_PORT = 32768
-_FROM_ITS_SIDE = "fib saddr . iif oif exists"  # the strict reverse path check (RFC 3704, 2.2)
+_STRICT_RPF = "fib saddr . iif oif exists"  # the strict reverse path check (RFC 3704, 2.2)
 _FOR_THIS_HOST = "fib daddr type { local, broadcast, multicast, anycast }"
 
 
 class Border(NamedTuple):
-    """The interfaces and addresses by which a host tells packets apart."""
+    """The interfaces and addresses by which a host's anti-spoofing rules classify packets."""
 
     data: str  # the interface of the tunnels
     inner: Collection[str]  # of the control tunnels and of devices, which have their own chains
@@ -68,7 +68,7 @@ class Border(NamedTuple):
 
 
 def chains(border: Border) -> str:
-    """Return the chains for packets that arrive, that local users send, and that leave."""
+    """Return the anti-spoofing chains for incoming, locally generated and outgoing packets."""
     refusals = drops.chains(
         drops.WRONG_SOURCE,
         drops.NO_TUNNEL,
@@ -77,11 +77,16 @@ def chains(border: Border) -> str:
         drops.NOT_SERVED,
         drops.IN_THE_CLEAR,
     )
-    return refusals + _arrivals(border) + _users(border) + _departures(border)
+    return (
+        refusals
+        + _prerouting_chains(border)
+        + _local_user_chains(border)
+        + _postrouting_chains(border)
+    )
 
 
-def _arrivals(border: Border) -> str:
-    """Return the chains for arriving packets.
+def _prerouting_chains(border: Border) -> str:
+    """Return the prerouting chains, which check the addresses of incoming packets.
 
     They precede NAT, so a published port of a container and the answers to masqueraded packets have
     this host's address. They also precede reassembly, in which a neighbour's fragment could
@@ -100,7 +105,7 @@ def _arrivals(border: Border) -> str:
         + _from_links(border)
         + _errors(border)
         + base_chain(
-            "arrivals",
+            "prerouting",
             "prerouting",
             BEFORE_DEFRAGMENTATION,
             f'iifname "{border.data}" goto from_tunnels',
@@ -116,7 +121,7 @@ def _arrivals(border: Border) -> str:
 
 
 def _errors(border: Border) -> str:
-    """Return the chain that drops a link's ICMP errors about packets that took a tunnel."""
+    """Return the chain that drops ICMP errors from the underlay about tunnelled packets."""
     return chain(
         "errors",
         *DROP_FIRST_FRAGMENTS,
@@ -128,7 +133,7 @@ def _errors(border: Border) -> str:
 
 
 def _from_links(border: Border) -> str:
-    """Return the chains that check an overlay source, and then an overlay destination."""
+    """Return the chains that check overlay addresses in packets from the underlay."""
     ports = ", ".join(map(str, sorted(border.ports)))
     to_wireguard = f"udp dport {{ {ports} }} fib daddr type local jump wireguard"
     wireguard = chain("wireguard", *SKIP_LATER_FRAGMENTS, "accept")
@@ -149,34 +154,34 @@ def _from_links(border: Border) -> str:
         *address_rules("saddr", border.addresses, drops.WRONG_SOURCE.verdict),
         to_wireguard,
         *address_rules("saddr", (*border.local, *LINK_SCOPE, *_UNSPECIFIED), "return"),
-        *address_rules("saddr", (*border.networks, *border.offered), f"{_FROM_ITS_SIDE} return"),
+        *address_rules("saddr", (*border.networks, *border.offered), f"{_STRICT_RPF} return"),
         *address_rules("daddr", border.addresses, drops.WRONG_SOURCE.verdict),
         f"{_FOR_THIS_HOST} jump underlay",
         drops.WRONG_SOURCE.verdict,
     )
-    from_containers = f"iifname {interfaces(*border.containers)} {_FROM_ITS_SIDE} accept"
+    from_containers = f"iifname {interfaces(*border.containers)} {_STRICT_RPF} accept"
     destination = chain(
         "overlay_destination",
         to_wireguard,
         *address_rules("saddr", border.networks, "accept"),
         *([from_containers] if border.containers else []),
         *address_rules("daddr", border.addresses, drops.NO_TUNNEL.verdict),
-        f'fib daddr type local fib saddr oifname "{border.data}" meta mark 0 goto way_back',
+        f'fib daddr type local fib saddr oifname "{border.data}" meta mark 0 goto rpf_underlay',
         f"{_FOR_THIS_HOST} accept",
         *address_rules("daddr", border.on_links, "accept"),
         # Such a packet enters a tunnel only if the host's own NAT gives it our address.
-        f"{_FROM_ITS_SIDE} accept",
+        f"{_STRICT_RPF} accept",
         drops.WRONG_SOURCE.verdict,
     )
     # Replies to the Internet go past an exit, so a container must not forge their cause. With the
     # mark, the reverse path is that of the underlay.
     with_mark = f"meta mark set {border.fwmark:#x} fib saddr . mark . iif oif exists"
-    way_back = chain("way_back", f"{with_mark} meta mark set 0 accept", drops.WRONG_SOURCE.verdict)
-    return wireguard + underlay + source + way_back + destination
+    rpf = chain("rpf_underlay", f"{with_mark} meta mark set 0 accept", drops.WRONG_SOURCE.verdict)
+    return wireguard + underlay + source + rpf + destination
 
 
-def _users(border: Border) -> str:
-    """Return the chains that keep local users to the host's own sources.
+def _local_user_chains(border: Border) -> str:
+    """Return the chains that keep local users from spoofing source addresses.
 
     With IP_FREEBIND any user can forge an IPv6 source: that of a peer towards a local service, or
     that of a routed network towards a peer. IPv4 demands a capability for that.
@@ -191,7 +196,7 @@ def _users(border: Border) -> str:
             *address_rules("daddr", border.overlay, "goto own_source"),
         )
         + base_chain(
-            "users",
+            "local_antispoof",
             "output",
             "raw",
             f"meta nfproto ipv6 meta skuid != 0 meta skuid != {border.user} goto from_users",
@@ -200,8 +205,8 @@ def _users(border: Border) -> str:
     )
 
 
-def _departures(border: Border) -> str:
-    """Return the chains that keep packets for the overlay off the host's links.
+def _postrouting_chains(border: Border) -> str:
+    """Return the postrouting chains, which keep overlay packets from leaking to the underlay.
 
     Routes cannot ensure that: they disappear with their interface, and other programs put their
     rules in front of ours.
@@ -227,7 +232,7 @@ def _departures(border: Border) -> str:
             f"meta iif != 0 {drops.FOREIGN_SOURCE.verdict}",
         )
         + base_chain(
-            "departures",
+            "postrouting",
             "postrouting",
             LAST_PRIORITY,
             f'oifname "{border.data}" goto to_tunnels',

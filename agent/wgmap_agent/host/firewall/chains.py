@@ -93,14 +93,15 @@ def overlay_chains(
 
 
 def mss_chain(interface: str) -> str:
-    """Return the chain that fits the segments of forwarded TCP connections to a tunnel's MTU.
+    """Return the chain that clamps the MSS of forwarded TCP connections to a tunnel's MTU.
 
-    Their ends know only their own links, and many never get the ICMP error that would tell them.
+    Client and server know only their own links' MTU, and many never get the ICMP error that would
+    tell them.
     """
     clamp = "tcp flags syn / syn,rst tcp option maxseg size set rt mtu"
     rules = f'iifname "{interface}" {clamp}', f'oifname "{interface}" {clamp}'
     return base_chain(
-        "segments",
+        "mss_clamp",
         "forward",
         "filter",
         *rules,
@@ -127,10 +128,11 @@ def tunnel_chain(names: Mapping[Interface, str], data_port: int, control_port: i
 
 
 def cookie_chains(fwmark: int, servers: Collection[Endpoint] = ()) -> str:
-    """Return the chains that keep most COOKIE_HANDSHAKES of this host's address for its tunnels.
+    """Return the chains that rate-limit WireGuard handshakes with a cookie, except the agent's own.
 
-    The clients of an exit and a masqueraded network send from that address too. They could
-    otherwise cut the host off from its servers, and so from their own revocation.
+    A server under load accepts only a few of them per source address. The clients of an exit and a
+    masqueraded network send from this host's address too. They could otherwise use up that
+    allowance, and so keep the host from its servers and from hearing of their own revocation.
     """
     meters = Meters()
     rate = Rate(COOKIES_PER_S, COOKIE_BURST)
@@ -167,7 +169,7 @@ def cookie_chains(fwmark: int, servers: Collection[Endpoint] = ()) -> str:
 
 
 def message_chains(names: Mapping[Interface, str], data_port: int, mtu: int) -> str:
-    """Return the chains that limit the size and rate of the agent's own messages, for each sender.
+    """Return the chains that limit the size and per-sender rate of messages to the agent.
 
     All senders share one socket, and only the kernel can drop a flood before it fills that. A
     sender is an IPv4 or relay address, an IPv6 network, or loopback. WireGuard's messages have

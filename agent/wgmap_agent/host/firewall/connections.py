@@ -1,11 +1,11 @@
-"""The chains that share the kernel's table of connections, and an exit's ports, among senders.
+"""Per-sender quotas for the conntrack table and for an exit's NAT ports, as nftables chains.
 
 A sender is a peer or one prefix of a device, and a connection counts for the sender that opens it.
-Each sender has a share. The shares of thousands would not fit the table, so the senders that have
-more than a few connections also have a common limit, which leaves a reserve for the quiet ones.
-The same holds for the connections to one address in the Internet, which each take a port.
+Each sender has a share (quota). The shares of thousands would not fit the table, so the senders
+that have more than a few connections also have a common limit, which leaves a reserve for the quiet
+ones. The same holds for the connections to one address in the Internet, which each take a port.
 
-Only the first packet of a connection is judged. Start reading at ``chains``.
+Only the first packet of a connection is checked. Start reading at ``chains``.
 """
 
 from collections.abc import Collection
@@ -33,7 +33,7 @@ from wgmap_agent.host.firewall.chains import LAST_PRIORITY
 from wgmap_agent.host.firewall.masquerade import EXIT_PORTS
 from wgmap_agent.host.firewall.older_connections import MIDWAY
 
-# Parts of the kernel's table. The rest is for the host's own connections and those of its networks.
+# Fractions of the conntrack table. The rest is for the connections of the host and its networks.
 FOR_PEERS = Fraction(7, 8)
 FOR_DEVICES = Fraction(5, 8)  # A gateway takes this from the part for peers.
 FOR_BUSY_SENDERS = Fraction(2, 3)  # of such a part, and of an exit's ports
@@ -46,14 +46,14 @@ _PEER = "meta priority"  # holds the sender's number, since nft takes no map's r
 
 
 class Limits(NamedTuple):
-    """The numbers of connections for the senders on one interface."""
+    """The conntrack quotas for the senders on one interface."""
 
     total: int
     share: int  # of each sender
 
 
 def read_limits(part: Fraction, max_share: int | None = None) -> Limits:
-    """Return the limits for a part of the kernel's table, at its current size."""
+    """Read the conntrack table's size; return the total and per-sender quotas for a part of it."""
     try:
         size = int(sysctl.read("net", "netfilter", "nf_conntrack_max"))
     except NetworkError:  # The kernel loads its module with the first rule that needs it.
@@ -65,9 +65,9 @@ def read_limits(part: Fraction, max_share: int | None = None) -> Limits:
 def chains(
     interface: str, senders: Collection[PrefixSet], overlay: Collection[IPNetwork], limits: Limits
 ) -> str:
-    """Return the chains that limit new connections from an interface, with their sets.
+    """Return the nftables chains and sets that enforce conntrack quotas on one interface.
 
-    ``senders`` are sets of the same table. All other sources are one sender.
+    Each prefix in the nftables sets ``senders`` has its own quota. All other sources share one.
     """
     known = sorted(senders, key=lambda each: (-each.prefixlen, each))
     others = [PrefixSet("others", version, 0) for version in FAMILIES]
@@ -87,7 +87,11 @@ def chains(
 def peer_chains(
     interface: str, maps: Collection[PrefixSet], overlay: Collection[IPNetwork], limits: Limits
 ) -> str:
-    """Like ``chains``, for the peers in the ``maps`` of ``owners``. Other sources have number 0."""
+    """Return the nftables chains that enforce a conntrack quota for each peer.
+
+    ``maps`` translate source prefixes to peer numbers (see ``owners``). All other sources share the
+    quota of peer number 0.
+    """
     peers = [PrefixSet("peers", version, 0) for version in FAMILIES]
     meters = _meters_for(limits)
     sender_chains = [_sender_chains(each, _PEER, overlay, limits, meters) for each in peers]
@@ -96,10 +100,11 @@ def peer_chains(
 
 
 def host_chains(interface: str, maps: Collection[PrefixSet], limits: Limits) -> str:
-    """Like ``peer_chains``, for a host that forwards nothing. Its shares may be large.
+    """Return the chains that limit each peer's connections to a host that forwards nothing.
 
-    So that no list grows with the share, the count that finds a busy peer skips that peer for a
-    while, and a share has many lists. It holds for both IP versions together.
+    A peer's quota holds for both IP versions together, and may be large. To keep the kernel's
+    lists of counted connections short, the quota is spread over many lists, and a peer that was
+    found busy is not tested for that again for BUSY_S.
     """
     total, share = limits
     meters = _meters_for(limits)
@@ -121,7 +126,10 @@ def host_chains(interface: str, maps: Collection[PrefixSet], limits: Limits) -> 
 
 
 def _numbering_chain(maps: Collection[PrefixSet], *rules: str) -> str:
-    """Return the maps, and a chain ``new_connections`` in which ``rules`` see the peer's number."""
+    """Return the prefix-to-peer maps, and chains that look up a sender's peer and run ``rules``.
+
+    The entry point is the chain ``new_connections``.
+    """
     return (
         "".join(map(owners.declaration, sorted(maps)))
         + chain("peer_share", *rules, f"{_PEER} set 0")
@@ -130,17 +138,21 @@ def _numbering_chain(maps: Collection[PrefixSet], *rules: str) -> str:
 
 
 def _to_peer_share(maps: Collection[PrefixSet], address: str) -> list[str]:
-    """Return the rules that count a connection for the peer at a packet's "saddr" or "daddr"."""
+    """Return the rules that look up a packet's peer, and go to the chain with its conntrack quota.
+
+    ``address`` is the field that identifies the peer: "saddr" or "daddr".
+    """
     ordered = sorted(maps)  # The longest prefix comes last, so its number stays.
     lookups = (f"{_PEER} set {each.key(address)} map @{each.name}" for each in ordered)
     return [f"{_PEER} set 0", *lookups, "goto peer_share"]
 
 
 def midway_chains(interface: str, maps: Collection[PrefixSet]) -> str:
-    """Return the addition to ``peer_chains`` or ``host_chains`` for a host under a policy.
+    """Return the chains that count connections picked up midstream, for a host under a policy.
 
     A peer can make conntrack forget its connection, and let our service send the next segment. The
-    access filter still takes that connection for the peer's, so it counts for the peer's share.
+    ACL filter still treats the connection as opened by the peer, so it counts against that peer's
+    conntrack quota.
     """
     is_picked_up = f'oifname "{interface}" {_IS_FIRST_PACKET} ct label {MIDWAY}'
     return chain("picked_up", *_to_peer_share(maps, "daddr")) + base_chain(
@@ -153,11 +165,11 @@ def midway_chains(interface: str, maps: Collection[PrefixSet]) -> str:
 
 
 def tunnel_chains(port: int, limits: Limits) -> str:
-    """Return the chains that keep a peer from filling the table by changing its tunnel's port.
+    """Return the chains that keep a peer from filling conntrack by changing its tunnel's port.
 
-    The answers to a busy address, or IPv6 /48, are not tracked. Its further flows so stay
-    unanswered, and a full table evicts them. Only flows that the host's firewall has admitted as
-    new ones count, so these need no tracking.
+    WireGuard's replies to an address (or IPv6 /48) with many flows are not tracked. Conntrack then
+    sees that address's new flows as unreplied, and evicts them when the table is full. Only flows
+    that the host's firewall has admitted as new are counted, so they work without tracking.
     """
     meters = _meters_for(limits)
     counts = []
@@ -193,7 +205,7 @@ def tunnel_chains(port: int, limits: Limits) -> str:
 
 
 def _with_hook(interface: str, meters: Meters, *parts: str) -> str:
-    """Return a table's parts with their sets, and the way to their chain ``new_connections``."""
+    """Return a table's chains and sets, plus the base chain that leads to ``new_connections``."""
     return (
         meters.declarations()
         + drops.chains(drops.TOO_MANY_CONNECTIONS)
@@ -209,7 +221,7 @@ def _with_hook(interface: str, meters: Meters, *parts: str) -> str:
 
 
 def _meters_for(limits: Limits) -> Meters:
-    """Return meters that have room for a key for each connection."""
+    """Return nftables meters that have capacity for one key per connection."""
     total, share = limits
     return Meters(ceil(total / SET_SIZE_STEP) * SET_SIZE_STEP, suffix=f"_{share}_of_{total}")
 
@@ -217,7 +229,7 @@ def _meters_for(limits: Limits) -> Meters:
 def _sender_chains(
     senders: PrefixSet, sender: str, overlay: Collection[IPNetwork], limits: Limits, meters: Meters
 ) -> str:
-    """Return the chains that judge a new connection from one set. ``sender`` is their key."""
+    """Return the chains that limit new connections from one set of senders, keyed by ``sender``."""
     version = senders.version
     destination = f"{FAMILIES[version]} daddr"
     pair = f"{sender} . {destination}"
@@ -248,5 +260,8 @@ def _sender_chains(
 
 
 def _refuse(*matches: str) -> str:
-    """Return the rule that refuses a connection. A match counts only what those before it match."""
+    """Return the nftables rule that drops a connection over its quota, if all ``matches`` hold.
+
+    They are evaluated in order, so a meter counts only the packets that passed the earlier matches.
+    """
     return " ".join((*matches, drops.TOO_MANY_CONNECTIONS.verdict))

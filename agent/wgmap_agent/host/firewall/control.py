@@ -1,4 +1,4 @@
-"""The chains about the control interface: the map servers reach only the agent's own ports.
+"""The firewall of the control interface: the map servers reach only the agent's own ports.
 
 ``wgmap.net.nftables.inner_interface`` has the rules that an agent shares with a server.
 """
@@ -16,7 +16,7 @@ from wgmap.wg.keys import PublicKey
 from wgmap_agent.config import AgentConfig
 from wgmap_agent.host.firewall.chains import LAST_PRIORITY, OPENER_MARK
 
-ANSWER_TIMEOUT_S = 30  # A port takes answers for this long after its last question.
+ANSWER_TIMEOUT_S = 30  # A port accepts replies for this long after its last query.
 _LABEL = "control"
 CONTROL_CHAINS = base_chain_names(_LABEL)  # those that an owned twin can copy
 _SERVER_PORTS = f"{{ {DNS_PORT}, {LISP_PORT} }}"
@@ -26,7 +26,7 @@ _WIREGUARD_DATA = "@th,64,32 0x04000000"  # message type 4, after the UDP header
 def control_chains(
     config: AgentConfig, address: IPv6Address, server_keys: Collection[PublicKey]
 ) -> str:
-    """Return the chains for an agent with this control address, and servers with these keys."""
+    """Return the nftables chains that filter the traffic on the agent's control interface."""
     name = config.control.interface
     prefix = config.control.prefix
     tenant = config.agent.instance_id
@@ -54,10 +54,10 @@ def control_chains(
 
 
 def _relay_chain(config: AgentConfig) -> str:
-    """Return the chain that lets only the data port's packets go to a relay prefix.
+    """Return the chain that lets only the data port's packets go to the servers' relay addresses.
 
-    The servers choose the keys and the instance ID from which these prefixes follow. So a thief can
-    make one equal to a network that this host uses without wgmap.
+    Relay prefixes are derived from keys and an instance ID that the servers choose. So a
+    compromised server could make one equal to a network that this host uses without wgmap.
     """
     return base_chain(
         "control_relayed",
@@ -88,18 +88,19 @@ def _opener_chain(name: str) -> str:
 
 
 def _answer_chains(name: str, address: IPv6Address, own_ports: str) -> str:
-    """Return the chains that open a port besides ``own_ports`` only if it has asked a server.
+    """Return the chains that admit a server's UDP only to ports that have recently sent a query.
 
-    The kernel chooses the ports of the DNS forwarders, so that no user can take them first. The
-    question of another user is dropped before the hook ``postrouting``, and opens nothing.
+    ``own_ports`` are always open. The kernel chooses the ports of the DNS forwarders, so that no
+    user can take them first. Another user's query is dropped before the hook ``postrouting``, and
+    opens nothing.
     """
-    question = f'oifname "{name}" udp sport != {own_ports} udp dport {_SERVER_PORTS}'
+    query = f'oifname "{name}" udp sport != {own_ports} udp dport {_SERVER_PORTS}'
     answer = f'iifname "{name}" ip6 daddr {address} udp dport != {own_ports}'
-    remember = f"ip6 saddr {address} {question} update @askers {{ udp sport }}"
+    remember = f"ip6 saddr {address} {query} update @query_ports {{ udp sport }}"
     return (
-        dynamic_set("askers", "type inet_service", ANSWER_TIMEOUT_S)
+        dynamic_set("query_ports", "type inet_service", ANSWER_TIMEOUT_S)
         + base_chain(
-            "control_questions",
+            "control_queries",
             "postrouting",
             "filter",
             remember,
@@ -109,7 +110,7 @@ def _answer_chains(name: str, address: IPv6Address, own_ports: str) -> str:
             "control_answers",
             "input",
             "filter",
-            f"{answer} udp dport != @askers drop",
+            f"{answer} udp dport != @query_ports drop",
             comment="Drop UDP from map servers to ports that have sent no query",
         )
     )

@@ -1,4 +1,4 @@
-"""Tells the drops that keep a host from its job from those that are only worth a note.
+"""Decides which dropped packets indicate a fault of the host, and which are only worth a note.
 
 Others can cause a drop at will. So it is a problem only if the host's own setup confirms it.
 """
@@ -14,7 +14,11 @@ from wgmap_agent.host.names import underlay_dns
 def faults(
     samples: Collection[drops.Sample], table: Table, tunnels: Collection[str]
 ) -> Iterator[Note]:
-    """Describe a refused resolver, and a firewall that is closed to one of the ``tunnels``."""
+    """Yield the host's problems that samples of dropped packets reveal.
+
+    These are an unreachable DNS resolver, and another firewall that forwards nothing from one of
+    the interfaces ``tunnels``.
+    """
     unforwarded = {each.interface: each for each in samples if each.reason is drops.FIREWALL}
     for interface, sample in unforwarded.items():
         if interface in tunnels and (closed := table.find_closed_chain(interface)):

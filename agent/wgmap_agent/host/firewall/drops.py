@@ -1,8 +1,8 @@
 """The chains in which the agent's tables drop packets, and their records for ``status``.
 
-A chain counts its packets, and keeps the interface and the addresses of a few. A stranger can cause
-such drops, so they are notes in the status, and no problems of the host. ``diagnosis`` has the
-exceptions.
+A chain counts its packets, and keeps the interface and the addresses of a few. Any remote sender
+can cause such drops, so the status shows them as notes, not as problems of the host. ``diagnosis``
+has the exceptions.
 """
 
 import errno
@@ -33,7 +33,7 @@ class Reason(NamedTuple):
 
     @property
     def verdict(self) -> str:
-        """The end of a rule that drops packets for this reason."""
+        """The nftables verdict that drops a packet for this reason."""
         return f"goto {self.name}"
 
 
@@ -155,7 +155,7 @@ class Sample(NamedTuple):
 
 
 def chains(*reasons: Reason, verdict: str = "drop") -> str:
-    """Return the chain of each reason, with their sets and their counter."""
+    """Return the nftables chain of each drop reason, with the sample sets and the drop counter."""
     text = "counter dropped {}\n"
     for reason in reasons:
         text += sets(reason)
@@ -164,7 +164,7 @@ def chains(*reasons: Reason, verdict: str = "drop") -> str:
 
 
 def sets(reason: Reason) -> str:
-    """Return the sets for the samples of a reason."""
+    """Return the nftables sets that record sample packets for one drop reason."""
     text = ""
     for version in FAMILIES:
         address = f"ipv{version}_addr"
@@ -176,7 +176,7 @@ def sets(reason: Reason) -> str:
 
 
 def records(verb: str, reason: Reason) -> list[str]:
-    """Return the rules that "add" or "delete" the sample of a packet."""
+    """Return the rules that "add" a packet's sample to a drop reason's sets, or "delete" it."""
     return [
         f"{verb} @{reason.name}{version} {{ {reason.interface} . {family} saddr . {family} daddr }}"
         for version, family in FAMILIES.items()
@@ -184,7 +184,7 @@ def records(verb: str, reason: Reason) -> list[str]:
 
 
 def read_samples(connection: Netlink, table: str, reasons: Iterable[Reason]) -> Iterator[Sample]:
-    """Yield the recent samples of a table. Raises NetworkError."""
+    """Yield the recent samples of dropped packets in an nftables table. Raises NetworkError."""
     for reason, (version, size) in itertools.product(reasons, nftsets.ADDRESS_BYTES.items()):
         with suppress_errno(errno.ENOENT):  # No table has all reasons.
             for key in nftsets.list_keys(connection, table, f"{reason.name}{version}"):
@@ -194,5 +194,5 @@ def read_samples(connection: Netlink, table: str, reasons: Iterable[Reason]) -> 
 
 
 def interface_of(key: bytes) -> str:
-    """Return the name of the interface with which the key of an element begins."""
+    """Return the interface name at the start of a set element's key."""
     return key[:_NAME_BYTES].partition(b"\0")[0].decode(errors="replace")

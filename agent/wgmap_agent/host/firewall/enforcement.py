@@ -18,7 +18,7 @@ NO_FILTER_FIX = f"they need {REQUIREMENTS}; the agent tries again every second"
 
 
 class Enforcement:
-    """The only writer of the filter while the agent runs."""
+    """Applies the core's ACL to nftables. Nothing else writes that filter while the agent runs."""
 
     def __init__(self, agent: Agent, tables: AccessFilter, problems: Problems) -> None:
         self._agent = agent
@@ -28,7 +28,7 @@ class Enforcement:
         self._retry_at = -inf
 
     def update(self) -> bool:
-        """Apply the core's changes, and return whether packets may be delivered.
+        """Apply the core's ACL changes, and return whether packets may be delivered.
 
         Call this before a packet is delivered, and before an interface gets a peer. After a
         failure, a later call tries again.
@@ -73,7 +73,11 @@ class Enforcement:
         return 0
 
     def _destinations(self) -> tuple[IPNetwork, ...]:
-        """Return the host's and its group's prefixes, so that a failover needs no new filter."""
+        """Return the destination prefixes that the ACL filter covers on this host.
+
+        They include its group's, so that a failover needs no new filter, and an exit's default
+        routes.
+        """
         identity = self._agent.identity
         return identity.with_group + (DEFAULT_ROUTES if identity.is_exit else ())
 

@@ -1,4 +1,4 @@
-"""The nftables chains of a host that uses an exit node. They stay while the agent is stopped.
+"""The kill switch of a host that uses an exit node. Its chains stay while the agent is stopped.
 
 Routes lead the Internet's packets into the data interface, but they disappear with it, and a
 program can bind a socket to the uplink. So these chains drop whatever would leave by another path.
@@ -17,12 +17,12 @@ from wgmap_agent.host.firewall import drops
 from wgmap_agent.host.firewall.border import NEIGHBOUR_DISCOVERY, TO_DHCP_SERVER
 from wgmap_agent.host.firewall.chains import LAST_PRIORITY, LINK_SCOPE
 
-CONFINING_CHAINS = "leaks", "arrivals"
+CONFINING_CHAINS = "kill_switch", "prerouting"
 FIRST_LOGIN_USER = 1000  # UID_MIN of login.defs(5); resolvers and other services have lower numbers
 
 
 def chains(config: AgentConfig, connected: Collection[IPNetwork]) -> str:
-    """Return the table's chains. The ``connected`` networks stay reachable without the exit."""
+    """Return the kill switch's chains. ``connected`` networks stay reachable without the exit."""
     data = f'"{config.data.interface}"'
     own_interfaces = interfaces("lo", config.data.interface, config.control.interface)
     mark = f"{config.underlay.fwmark:#x}"
@@ -34,7 +34,7 @@ def chains(config: AgentConfig, connected: Collection[IPNetwork]) -> str:
         drops.chains(drops.PAST_EXIT, drops.WRONG_SOURCE, drops.NO_REPLY)
         + _private_chains(data, overlay)
         + base_chain(
-            "leaks",
+            "kill_switch",
             "postrouting",
             LAST_PRIORITY,
             f"oifname {own_interfaces} accept",
@@ -43,7 +43,7 @@ def chains(config: AgentConfig, connected: Collection[IPNetwork]) -> str:
             *address_rules("saddr", own_addresses, drops.PAST_EXIT.verdict),
             f"{marks.match(config.underlay.fwmark)} accept",
             "ct direction reply accept",
-            f"{TO_DHCP_SERVER} accept",  # The server of a lease may be beyond the link.
+            f"{TO_DHCP_SERVER} accept",  # The DHCP server may be beyond the link.
             f"{NEIGHBOUR_DISCOVERY} accept",
             drops.PAST_EXIT.verdict,
             comment="Kill switch: drop packets that would bypass the exit",
@@ -58,7 +58,7 @@ def chains(config: AgentConfig, connected: Collection[IPNetwork]) -> str:
         # A connection that the Internet has opened came by the underlay, and must return by it.
         + chain("by_underlay", *address_rules("daddr", overlay, "accept"), f"meta mark set {mark}")
         + base_chain(
-            "arrivals",
+            "prerouting",
             "prerouting",
             "filter",
             f"iifname {data} goto from_tunnels",
@@ -78,13 +78,16 @@ def chains(config: AgentConfig, connected: Collection[IPNetwork]) -> str:
 
 
 def _private_chains(data: str, overlay: Collection[IPNetwork]) -> str:
-    """Return the chains that record packets to private addresses. The agent then rejects them."""
+    """Return the chains that record, for the status, packets sent to private addresses via an exit.
+
+    No exit leads to such addresses. The chains only take samples; the agent rejects the packets.
+    """
     own_query = f"udp dport {DNS_PORT} meta skuid < {FIRST_LOGIN_USER}"
     return (
         drops.chains(drops.NOT_PUBLIC, drops.NO_RESOLVER, verdict="accept")
         + chain("private", f"{own_query} {drops.NO_RESOLVER.verdict}", drops.NOT_PUBLIC.verdict)
         + base_chain(
-            "refusals",
+            "record_private",
             "postrouting",
             "filter",
             f"oifname != {data} accept",

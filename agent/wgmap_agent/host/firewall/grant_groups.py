@@ -25,7 +25,10 @@ class Scope(NamedTuple):
 
 
 def group_grants(chain: str, text: str) -> dict[Scope, PortSet]:
-    """Return the ports of each scope in a chain's grants. Scopes with equal ports share a set."""
+    """Group a chain's grants by all fields except ports, and return each group's set of ports.
+
+    Groups with equal ports share one nftables set.
+    """
     ranges = defaultdict[Scope, list[PortRange]](list)
     for service, source, destination, is_reply in parse_grants(text):
         scope = Scope(service.protocol, source, destination, is_reply)
@@ -40,15 +43,15 @@ def group_grants(chain: str, text: str) -> dict[Scope, PortSet]:
 
 
 def create_sets(port_sets: Iterable[PortSet]) -> Iterator[Message]:
-    """Create each of the sets once."""
+    """Create each distinct nftables set of ports once."""
     for port_set in dict.fromkeys(port_sets):
         yield from port_set.create()
 
 
 def record_grants(chain: str, text: str) -> Iterator[Message]:
-    """End a chain with its grants as comments, for the agent's next run.
+    """Yield rules that store a chain's grants as comments, for the agent to read after a restart.
 
-    A comment needs a rule. These rules return, so no packet gets beyond the first.
+    They go at the end of the chain. Each only returns, so no packet gets beyond the first.
     """
     for grant in parse_grants(text):
         yield new_rule(chain, RETURN, comment=str(grant))

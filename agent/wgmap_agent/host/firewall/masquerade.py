@@ -27,7 +27,7 @@ EXIT_PORTS = range(32768, 49152)
 def chains(
     data: str, identity: Identity, networks: Collection[IPNetwork], downlinks: Collection[str]
 ) -> str:
-    """Return the table's chains, if any.
+    """Return the source NAT chains, if the host needs any.
 
     Packets to ``networks`` get the router's own address there. Packets from the interfaces
     ``downlinks`` get its overlay address, but only on their way to the Internet through an exit.
@@ -40,7 +40,7 @@ def chains(
         + (_client_chain(identity) if downlinks else "")
         + chain(
             "from_overlay",
-            # Hosts of these networks need no help to reach each other.
+            # Hosts of these networks need no NAT to reach each other.
             *address_rules("saddr", networks, "goto to_internet" if identity.is_exit else "accept"),
             *address_rules("daddr", networks, "masquerade"),
             *(["goto to_internet"] if identity.is_exit else []),
@@ -63,7 +63,7 @@ def chains(
 
 
 def _client_chain(identity: Identity) -> str:
-    """Return the chain that takes a LAN along to the exit. ``border`` has checked its source."""
+    """Return the chain that masquerades a LAN to the exit. ``border`` has checked the source."""
     return chain(
         "to_exit",
         # A routed network keeps its addresses, and so its own rights.

@@ -1,4 +1,4 @@
-"""Tells conntrack who has opened the TCP connections that are older than the filter (ADR 34).
+"""Tells conntrack the direction of TCP connections that are older than the ACL filter (ADR 34).
 
 A host without a policy tracks nothing, but it has its sockets. A connection is the host's own if
 its local port is an ephemeral one on which nothing listens. The peer's port and segments have no
@@ -16,7 +16,7 @@ from wgmap.net.conntrack import Connection
 from wgmap.net.errors import NetworkError
 from wgmap_agent.core.prefixes import is_within
 
-# The label of a TCP connection that only counts as the peer's, because its opener is unknown.
+# The conntrack label of a TCP connection that counts as the peer's as its initiator is unknown.
 MIDWAY = 122
 # Entries that we make count for no peer's share, so a peer with many sockets could fill the table.
 # The filter picks further connections up at their next segment.
@@ -26,7 +26,7 @@ log = Log("agent")
 
 
 def adopt(overlay: Collection[IPNetwork], pools: Collection[IPNetwork]) -> None:
-    """Track the connections of this host's sockets in the overlay. A failure is only logged.
+    """Create conntrack entries for this host's overlay sockets. A failure is only logged.
 
     Entries that began with a handshake stay. Those that conntrack has picked up are deleted, also
     for forwarded connections: a peer may have chosen their direction. A gateway's ``pools`` are
@@ -46,8 +46,9 @@ def adopt(overlay: Collection[IPNetwork], pools: Collection[IPNetwork]) -> None:
 
 
 def forget_for_devices(overlay: Collection[IPNetwork], pools: Collection[IPNetwork]) -> None:
-    """Let a gateway's new filter pick up again what conntrack has picked up at a failover.
+    """Delete the conntrack entries of devices' overlay connections that were picked up midstream.
 
+    They arise at a failover. The gateway's new ACL filter then sees these connections afresh.
     Connections to the Internet stay, or they would lose their NAT. A failure is only logged.
     """
     with _logged_failure():

@@ -1,6 +1,7 @@
-"""The maps from the prefixes of peers to their numbers (``Kind.OWNER``), one for each length.
+"""nftables maps from peers' prefixes to peer numbers (``Kind.OWNER``), one per prefix length.
 
-A peer can register its network in any parts, so its prefix cannot be the key of its share.
+A peer can register its network as any number of subnets, so a prefix cannot be the key of its
+conntrack quota.
 """
 
 from collections.abc import Iterator, Sequence
@@ -16,12 +17,12 @@ MAX_BATCH = 200  # changes in a transaction; it must fit the socket's default se
 
 
 def declaration(prefix_set: PrefixSet) -> str:
-    """Return the definition of a map, in nft's syntax."""
+    """Return the definition of a prefix-to-peer map, in nft's syntax."""
     return f"map {prefix_set.name} {{ type ipv{prefix_set.version}_addr : classid; }}\n"
 
 
 def read(connection: Netlink, table: str, prefix_set: PrefixSet) -> State:
-    """Return the entries in a map. Raises NetworkError."""
+    """Return the entries of a prefix-to-peer map. Raises NetworkError."""
     return {
         (Kind.OWNER, ip_network((address, prefix_set.prefixlen), strict=False)): number
         for address, number, _ in _map(prefix_set).read(connection, table)

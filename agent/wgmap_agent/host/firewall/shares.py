@@ -1,9 +1,9 @@
-"""Gives each user, container and routed machine a share of the agent's time and lookups.
+"""Rate-limits the packets and lookups that each user, container and LAN host causes the agent.
 
 Only the kernel knows a packet's user and its source before NAT, and only the kernel can drop a
 flood before it fills the TUN. Packets into established tunnels have no limit. Neither have those of
-root and the agent, which take turns in the agent (``core.data.first_packets``). The kernel's own
-packets are answers, so they count for their destination.
+root and the agent, which share a fair queue in the agent (``core.data.first_packets``). The
+kernel's own packets are replies, so they count for their destination.
 """
 
 import os
@@ -17,7 +17,7 @@ PACKETS_PER_S = 2_000
 PACKET_BURST = 2_000  # twice the early packets of a contact
 DESTINATIONS_PER_S = 200  # a fifth of the agent's lookups
 DESTINATION_BURST = 1_000
-_PAID_S = 1  # A destination counts once in this time, for which the agent remembers any answer.
+_COUNTED_S = 1  # A destination counts once in this time, for which the agent remembers any answer.
 _BEFORE_SOURCE_NAT = 90
 
 
@@ -35,16 +35,16 @@ def share_chains(data: str) -> str:
         return chain(
             f"{kind}_share",
             *meters.limit(f"{kind}_packets", senders, each=packets, verdict=refuse),
-            "ip daddr @paid4 accept",
-            "ip6 daddr @paid6 accept",
+            "ip daddr @looked_up4 accept",
+            "ip6 daddr @looked_up6 accept",
             *meters.limit(f"{kind}_lookups", senders, each=destinations, verdict=refuse),
-            "add @paid4 { ip daddr }",
-            "add @paid6 { ip6 daddr }",
+            "add @looked_up4 { ip daddr }",
+            "add @looked_up6 { ip6 daddr }",
         )
 
     return (
         drops.chains(drops.TOO_MANY_CONTACTS)
-        + address_sets("paid", _PAID_S)
+        + address_sets("looked_up", _COUNTED_S)
         + share_chain("user", USERS)
         + share_chain("source", addresses())
         + base_chain(

@@ -66,7 +66,7 @@ class Table(Rules):
         self.rules_by_table = {rules.name: rules for rules in tables}
 
     def read_elements(self) -> State:
-        """Return the entries of SET_KINDS."""
+        """Return the elements of the table's sets, as state entries of SET_KINDS."""
         state = State()
         try:
             for prefix_set in nftsets.list_sets(self._reader, self.name):
@@ -84,13 +84,13 @@ class Table(Rules):
         return state
 
     def read_drops(self) -> tuple[int, list[drops.Sample]]:
-        """Return the number of packets that we and a gateway have dropped, and samples of drops."""
+        """Return the count and samples of packets dropped by the agent's and gateway's tables."""
         total = 0
         samples: list[drops.Sample] = []
         gateway = self.name + GATEWAY_SUFFIX
         for table in (self.name, self.masquerade.name, self.exit_guard.name, gateway):
             # This takes the writer's socket, because a thread may be using the reader.
-            with suppress(NetworkError):  # The upkeep reports a table that cannot be read.
+            with suppress(NetworkError):  # ``KernelSync`` reports a table that cannot be read.
                 count = nftrules.read_counter(self._writer, table)
                 total += count
                 reasons = drops.REASONS if count else [drops.FIREWALL]  # which has no counter
@@ -98,7 +98,7 @@ class Table(Rules):
         return total, samples
 
     def find_closed_chain(self, interface: str) -> str | None:
-        """Return another program's chain that forwards nothing from a tunnel's interface."""
+        """Return another program's chain that forwards no packet from a tunnel's interface."""
         with suppress(NetworkError):
             passing = nftsets.list_keys(self._writer, self.name, transit.PASSING)
             if interface not in map(drops.interface_of, passing):
@@ -106,7 +106,10 @@ class Table(Rules):
         return None
 
     def update_elements(self, changes: Collection[StateChange]) -> bool:
-        """Apply changes of SET_KINDS; return whether that made a set that has no rule yet."""
+        """Add and delete prefixes in the table's nftables sets and maps.
+
+        Returns whether that created a new set, for which the caller must still add a rule.
+        """
         of_maps = [change for change in changes if change.kind is Kind.OWNER]
         of_sets = [change for change in changes if change.kind is not Kind.OWNER]
         elements = [Element(change.kind, change.name, bool(change.new)) for change in of_sets]

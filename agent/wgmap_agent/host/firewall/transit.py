@@ -16,14 +16,14 @@ SAMPLES_PER_S = 10
 
 
 def chains(tunnels: Collection[str]) -> str:
-    """Return the chains for the packets from and to the interfaces ``tunnels``."""
+    """Return the chains that detect another firewall's drops of packets from or to ``tunnels``."""
     names = interfaces(*tunnels)
-    sample = f"limit rate {SAMPLES_PER_S}/second goto entered"
+    sample = f"limit rate {SAMPLES_PER_S}/second goto add_sample"
     return (
         drops.sets(drops.FIREWALL)
         + dynamic_set(PASSING, "type ifname", PASSING_S, size=4)
-        + chain("entered", *drops.records("add", drops.FIREWALL))
-        + chain("passed", *drops.records("delete", drops.FIREWALL))
+        + chain("add_sample", *drops.records("add", drops.FIREWALL))
+        + chain("delete_sample", *drops.records("delete", drops.FIREWALL))
         + base_chain(
             "before_firewall",
             "forward",
@@ -36,8 +36,8 @@ def chains(tunnels: Collection[str]) -> str:
             "after_firewall",
             "forward",
             LAST_PRIORITY - 2,  # before the access rules of devices
-            f"iifname {names} update @{PASSING} {{ iifname }} goto passed",
-            f"oifname {names} goto passed",
+            f"iifname {names} update @{PASSING} {{ iifname }} goto delete_sample",
+            f"oifname {names} goto delete_sample",
             comment="Diagnosis only: delete the samples of packets that the host's own"
             " firewall has passed",
         )

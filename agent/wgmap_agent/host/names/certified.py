@@ -1,6 +1,6 @@
-"""Checks a map server's DNS response in a signed tenant: name and address are in one certificate.
+"""Checks DNS responses in a signed tenant: one certificate must have both the name and address.
 
-No certificate can prove that a name does not exist, so a response without records always passes.
+No certificate can prove that a name does not exist, so a response without records is accepted.
 """
 
 from collections.abc import Collection
@@ -22,7 +22,7 @@ MAX_TTL_S = 30  # The caches of clients must not outlive a certificate by more t
 
 
 def check(trust: Trust, name: Name, records: Collection[Rdata], response: Message) -> None:
-    """Raise UntrustedError unless the response's certificate has all these records of a name."""
+    """Raise UntrustedError unless the response's certificate covers all these DNS records."""
     rrsets = (rrset for rrset in response.authority if rrset.rdtype == DNS_TYPE)
     signed = next((record.to_wire() for rrset in rrsets for record in rrset), None)
     certificate = trust.peer(signed or b"").certificate

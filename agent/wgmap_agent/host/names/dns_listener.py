@@ -74,7 +74,7 @@ def host_addresses(config: AgentConfig) -> list[IPAddress]:
 
 
 def listen_addresses(config: AgentConfig) -> list[IPAddress]:
-    """Return the addresses at which the agent answers."""
+    """Return the addresses at which the agent answers DNS queries."""
     if not config.names.enabled:
         return []
     return [LISTEN, *host_addresses(config)] if config.names.containers else [LISTEN]
@@ -90,7 +90,7 @@ def container_bridges(config: AgentConfig, local_interfaces: Iterable[str]) -> l
 
 
 def chains(config: AgentConfig, bridges: Collection[str]) -> str:
-    """Return the name service's chains, if any. ``bridges`` have containers."""
+    """Return the chains that redirect and limit DNS queries. ``bridges`` have containers."""
     if not config.names.enabled:
         return ""
     port = config.names.port
@@ -140,7 +140,7 @@ def chains(config: AgentConfig, bridges: Collection[str]) -> str:
 
 
 def _user_chains(port: int) -> str:
-    """Return the chains that give each user of the host a share of the queries."""
+    """Return the chains that rate-limit the DNS queries of each local user."""
     query = f"ip daddr {LISTEN} meta l4proto {{ tcp, udp }} th dport {{ {DNS_PORT}, {port} }}"
     return _share_chains("users", USERS) + base_chain(
         "user_queries",
@@ -152,7 +152,7 @@ def _user_chains(port: int) -> str:
 
 
 def _share_chains(name: str, clients: Sequence[Senders]) -> str:
-    """Return the chains that drop a client's excess."""
+    """Return the chains that drop a client's DNS queries above its rate limit."""
     each = Rate(PACKETS_PER_CLIENT, PACKETS_PER_CLIENT)
     reserve = Reserve(
         quiet=Rate(QUIET_PACKETS_PER_S, QUIET_PACKETS_PER_S),
@@ -167,7 +167,11 @@ class DnsSockets(ABC):
     """The UDP and TCP sockets at one endpoint, and the tasks that answer their queries."""
 
     def __init__(self, endpoint: Endpoint, restrict: Restriction, max_connections: int) -> None:
-        """``restrict`` gives each socket its filter. A further connection evicts the oldest."""
+        """Store the settings of a DNS server's sockets, without opening them yet.
+
+        ``restrict`` is called on each socket to limit who can reach it. Beyond ``max_connections``,
+        a new TCP connection evicts the oldest.
+        """
         self._endpoint = endpoint
         self._restrict = restrict
         self._max_connections = max_connections
@@ -222,7 +226,10 @@ class DnsSockets(ABC):
 
     @abstractmethod
     def _open_senders(self, stack: AsyncExitStack, datagrams: socket.socket) -> None:
-        """Open the sockets for replies to the queries at ``datagrams``. Raises NetworkError."""
+        """Let a subclass open extra sockets for sending UDP replies. Raises NetworkError.
+
+        ``datagrams`` is the socket that receives the queries.
+        """
 
     @abstractmethod
     def _on_datagram(self, data: bytes, source: udp.SocketAddress) -> None:
@@ -236,10 +243,13 @@ class DnsSockets(ABC):
 
 
 class Listener(DnsSockets):
-    """Serves programs or containers at one address. Invalid queries get no reply."""
+    """Answers DNS for programs or containers at one address. Invalid queries get no reply."""
 
     def __init__(self, address: IPAddress, port: int, answer: Answer) -> None:
-        """``answer`` returns the reply to a query, or raises DNSException or ValueError."""
+        """Prepare a rate-limited DNS server at an address and port, without opening sockets yet.
+
+        ``answer`` returns the reply to a query, or raises DNSException or ValueError.
+        """
         self._is_for_host = address == LISTEN
         restrict = partial(socket_filter.require_mark, mark=CONTAINER_MARK)
         if self._is_for_host:
@@ -285,9 +295,10 @@ class Listener(DnsSockets):
 async def read_tcp_query(
     reader: asyncio.StreamReader, writer: asyncio.StreamWriter, admit: Callable[[], bool]
 ) -> bytes | None:
-    """Send the last reply, and return the next query; None if it is too long or not admitted.
+    """Flush the previous reply, and read the next DNS query from a TCP client.
 
-    Raises EOFError or OSError, and TimeoutError if the client is idle.
+    Returns None if the query is too long, or if ``admit`` refuses it. Raises EOFError or OSError,
+    and TimeoutError if the client is idle.
     """
     await asyncio.sleep(0)  # Pipelined queries must not hold up the event loop.
     async with asyncio.timeout(IDLE_TIMEOUT_S):
@@ -306,6 +317,6 @@ def _open_raw_sender(stack: AsyncExitStack) -> socket.socket:
 
 
 def _send_from_dns_port(sock: socket.socket, reply: bytes, client: udp.SocketAddress) -> None:
-    """Send a reply from the port that the client asked, which no socket of ours has bound."""
+    """Send a reply from port 53, which the client queried but no socket of ours has bound."""
     address, port = client
     rawport.send(sock, Endpoint(IPv4Address(address), port), DNS_PORT, reply)

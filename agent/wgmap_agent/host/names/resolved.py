@@ -48,7 +48,7 @@ class Resolved:
         self._bus = SystemBus(_SERVICE)
 
     async def close(self) -> None:
-        """Disconnect. The settings stay, like the interface."""
+        """Disconnect from D-Bus. The settings stay in systemd-resolved, like the interface."""
         await self._bus.close()
 
     async def reconcile(self) -> list[str]:
@@ -115,7 +115,10 @@ class Resolved:
 
 
 def link_settings(config: AgentConfig, *, has_search_domain: bool) -> list[Setting]:
-    """Return the wanted settings. The server is last, so that it gets no query before the rest."""
+    """Return the systemd-resolved settings for our interface, in the order to apply them.
+
+    The DNS server comes last, so that it gets no query before the other settings are in place.
+    """
     # With two search domains, a short name that exists in both would get whichever answer comes
     # first. So if the host already has a search domain, ours is only a routing domain.
     is_route_only = {config.names.domain: has_search_domain}

@@ -1,4 +1,4 @@
-"""The name service as wanted state: its sockets and the settings of systemd-resolved.
+"""Reconciles the host's DNS service: its sockets and the settings of systemd-resolved.
 
 Both are compared periodically, so the start, a port that has become free, a restart of
 systemd-resolved and a reverted interface are all the same difference. The nftables chains of
@@ -38,7 +38,7 @@ CHANGED_FIX = "have that program leave the interface alone, or set names.resolve
 
 
 class Names:
-    """Keeps the name service as configured, until it is closed."""
+    """Keeps the host's DNS service as configured, until it is closed."""
 
     def __init__(
         self,
@@ -48,7 +48,10 @@ class Names:
         flush: Callable[[], None],
         problems: Problems,
     ) -> None:
-        """Start the service; ``Forwarder`` explains ``flush``. Raises NetworkError."""
+        """Start the host's DNS service: its forwarder, and the task that maintains its sockets.
+
+        ``flush`` is passed on to ``Forwarder``. Raises NetworkError.
+        """
         self._problems = problems
         self.forwarder = Forwarder(
             config.names.domain,
@@ -74,7 +77,7 @@ class Names:
         return await self.forwarder.address(name)
 
     async def close(self) -> None:
-        """Stop comparing, close the sockets and withdraw the problems."""
+        """Stop reconciling, close the DNS sockets and clear their problems from the status."""
         self._task.cancel()
         await asyncio.wait([self._task])
         for listener in self._listeners:

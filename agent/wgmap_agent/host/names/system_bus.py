@@ -21,11 +21,11 @@ class NotRunningError(UnavailableError):
 
 
 class RefusedError(UnavailableError):
-    """A method returned an error."""
+    """A D-Bus method returned an error."""
 
 
 class SystemBus:
-    """A client of one service, for one call at a time. It connects when needed."""
+    """A client of one D-Bus service, for one call at a time. It connects when needed."""
 
     def __init__(self, service: str) -> None:
         self._service = service

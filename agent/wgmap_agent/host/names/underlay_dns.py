@@ -39,7 +39,7 @@ def _ask_configured(name: str, mark: int) -> resolver.Addresses:
 
 
 def ask(servers: Iterable[Endpoint], name: str, mark: int) -> resolver.Addresses:
-    """Return the addresses of a name at the first server that knows any. This blocks."""
+    """Query DNS servers in order, and return the first addresses found for a name. This blocks."""
     for server in servers:
         if addresses := (*_query(server, name, A, mark), *_query(server, name, AAAA, mark)):
             return addresses

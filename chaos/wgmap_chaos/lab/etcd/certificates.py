@@ -27,11 +27,11 @@ class Authority:
         return self.directory / f"{name}.pem"
 
     def key(self, name: str) -> Path:
-        """Return the path of that certificate's private key."""
+        """Return the path of the private key for this common name."""
         return self.directory / f"{name}.key"
 
     def create(self) -> None:
-        """Write the authority's own key and certificate."""
+        """Write the CA's own key and certificate."""
         key = ec.generate_private_key(ec.SECP256R1())
         draft = _draft(AUTHORITY, key, None)
         draft = draft.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)

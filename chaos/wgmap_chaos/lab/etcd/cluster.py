@@ -59,7 +59,7 @@ class EtcdCluster:
         netns: str | None = None,
         logs: Path | None = None,
     ) -> None:
-        """Plan it; each member takes two ports of the IPv4 ``address``, from ``first_port`` on."""
+        """Plan the cluster; each member takes two ports of ``address``, from ``first_port`` on."""
         self.extra_flags = tuple(extra_flags)  # read at each start of a member
         self._directory = directory
         self._address = address

@@ -27,12 +27,12 @@ class Member:
 
     @property
     def data(self) -> Path:
-        """Its data directory."""
+        """The etcd member's data directory."""
         return self.directory / self.name
 
     @property
     def pid(self) -> int | None:
-        """Its process, frozen or not; None if there is none."""
+        """The pid of the etcd member, even if it is paused; None if it is not running."""
         with suppress(FileNotFoundError, psutil.Error):
             process = psutil.Process(int(self._pid_file.read_text()))
             arguments = process.cmdline()
@@ -43,7 +43,7 @@ class Member:
         return None
 
     def spawn(self, argv: Sequence[str]) -> None:
-        """Start its process, whose arguments must name the data directory; raises LabError."""
+        """Start the etcd process, whose arguments must name the data directory; raises LabError."""
         daemon = shell.Daemon(argv, self.log)
         self._pid_file.write_text(str(daemon.pid))
         Deadline(KILL_S).wait(
@@ -63,11 +63,11 @@ class Member:
             os.waitpid(pid, os.WNOHANG)
 
     def freeze(self) -> None:
-        """Send SIGSTOP: its connections stay open, and nothing answers."""
+        """Pause the member with SIGSTOP: its connections stay open, but it does not answer."""
         self._signal(signal.SIGSTOP)
 
     def thaw(self) -> None:
-        """Send SIGCONT."""
+        """Resume the paused member with SIGCONT."""
         self._signal(signal.SIGCONT)
 
     @property

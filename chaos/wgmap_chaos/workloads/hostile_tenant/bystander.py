@@ -22,7 +22,7 @@ INTERVAL_S = 4.0
 
 
 class Bystander:
-    """Makes changes with its token and its router, and records how long each takes."""
+    """An honest tenant that times its API changes and its router's registrations under attack."""
 
     def __init__(
         self, lab: Lab, portal: Portal, router: SimulatedClient, record: Callable[[Record], None]
@@ -34,7 +34,7 @@ class Bystander:
         self._prefixes = estate.prefixes_of(router.identity)[:PREFIXES]
 
     async def enrol(self) -> None:
-        """Enrol the router. Raises LabError."""
+        """Enrol the honest tenant's simulated router as a peer. Raises LabError."""
         key = str(self._router.identity.key.public)
         prefixes = list(map(str, self._prefixes))
         await self._portal.create(
@@ -43,7 +43,7 @@ class Bystander:
         await self._portal.allow_endpoints(NAME)
 
     async def run(self) -> None:
-        """Try each server and the router again and again, until cancelled."""
+        """Keep sending API changes to each server and registering the router, until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._register())
             for server in self._lab.server_names:

@@ -1,4 +1,4 @@
-"""The hostile tenant's peers and policy, shaped to make the servers' work long. No I/O."""
+"""The hostile tenant's peers and policy, built to maximize the servers' CPU time. No I/O."""
 
 from collections.abc import Iterator, Sequence
 from ipaddress import ip_network
@@ -37,7 +37,7 @@ def new_key() -> str:
 
 
 def addresses(block: int) -> list[str]:
-    """Return the addresses of a block, which are as many as a peer may have."""
+    """Return the overlay addresses of one hostile peer: as many as a peer may have."""
     return [str(address) for address in BLOCKS[block]]
 
 
@@ -47,7 +47,7 @@ def largest_peer(name: str, block: int) -> Json:
 
 
 def routers(tenant: int) -> list[Identity]:
-    """Return new identities for the hosts that send messages."""
+    """Return new identities for the hostile tenant's simulated routers, which send attacks."""
     return [
         Identity(f"t-router{number}", BLOCKS[number][0], client_host.ADDRESS, tenant=tenant)
         for number in range(ROUTERS)
@@ -60,7 +60,7 @@ def prefixes_of(router: Identity) -> list[IPNetwork]:
 
 
 def largest_policy(first_port: int) -> Json:
-    """Return a policy with the most entries, each of whose rules applies to every pair."""
+    """Return the largest policy that a tenant may have, whose rules match all pairs of peers."""
     rules = []
     for number in range(TENANT_LIMITS.entries // (2 + _PORTS_PER_RULE)):
         port = first_port + 2 * number  # Adjacent ports would be merged into one range.

@@ -27,7 +27,16 @@ from wgmap.lisp.messages import (
 )
 from wgmap.lisp.records import AfiList, write_node
 from wgmap.lisp.sync_token import TRACED, SyncToken
-from wgmap.protocol import devices, extension, following, holding, joining, nat_probe, parts, search
+from wgmap.protocol import (
+    assignments,
+    devices,
+    extension,
+    holding,
+    joining,
+    nat_probe,
+    parts,
+    search,
+)
 from wgmap.protocol.cluster_key import ClusterKey
 from wgmap.protocol.trust import MAX_PROOF_BYTES
 from wgmap_chaos.workloads import inner
@@ -48,7 +57,7 @@ _SERIALS = itertools.count(1)
 
 
 class Way(Enum):
-    """How an attack's bytes reach a server."""
+    """The transport by which an attack's message reaches a server."""
 
     LISP = auto()  # through a router's control tunnel, to that port
     DNS = auto()  # likewise
@@ -58,7 +67,7 @@ class Way(Enum):
 
 
 class Ends(NamedTuple):
-    """The sender of a message, and what it knows of the recipient."""
+    """The inputs for an attack message: the sending host, the server and the cluster's key."""
 
     host: Identity
     server: ServerEndpoint
@@ -84,13 +93,16 @@ def kind_of(data: bytes) -> int | bytes:
 
 
 def plain_lookup(host: Identity) -> bytes:
-    """Return a cheap Map-Request, whose answer shows that a server hears the host."""
+    """Return a cheap Map-Request, whose answer shows that the host's packets reach the server."""
     record = RequestRecord(Eid(host_prefix(estate.OVERLAY[-1]), host.tenant))
     return codec.encode(MapRequest(next(_SERIALS), (host.control,), (record,)))
 
 
 def _request(host: Identity, questions: int, *, is_refresh: bool = False) -> MapRequest:
-    """Ask for routers, have them notified, and claim to have missed every revocation."""
+    """Build a costly Map-Request, which makes the server notify the hostile tenant's routers.
+
+    Its sync token also claims that the sender has missed every revocation.
+    """
     others = [block for block in estate.BLOCKS[: estate.ROUTERS] if host.eid not in block]
     prefixes = (host_prefix(others[number % len(others)][number]) for number in range(questions))
     records = tuple(RequestRecord(Eid(each, host.tenant), subscribe=True) for each in prefixes)
@@ -110,7 +122,10 @@ def _encapsulated(ends: Ends) -> bytes:
 
 
 def _registration(ends: Ends) -> bytes:
-    """Change each endpoint of each prefix, and add the largest proof."""
+    """Build a Map-Register of maximum cost, which changes every endpoint of every prefix.
+
+    It carries the largest possible signed proof of its data key.
+    """
     nonce = next(_SERIALS)
     data = _encode_registration(ends.host, weight=os.urandom(1)[0] % 4)
     return data[: NONCE.start] + nonce.to_bytes(8) + data[NONCE.stop :]
@@ -127,18 +142,18 @@ def _encode_registration(host: Identity, weight: int) -> bytes:
 
 
 def _dense(kind: int, head_bytes: int) -> Callable[[Ends], bytes]:
-    """Put a list of empty addresses, the slowest bytes to parse, in place of the first address."""
+    """Return a builder of a LISP message full of empty addresses, which are slowest to parse."""
     head = bytes((kind << 4, 0, 0, 1)).ljust(head_bytes, b"\0")
     data = head + write_node(AfiList((None,) * ((FULL_BYTES - head_bytes) // 2)))
     return lambda _: data
 
 
 def _report(ends: Ends) -> bytes:
-    """Differ from the last report, so that the log has to record this one."""
+    """Build an agent's status report that differs from the last, so that it costs a log entry."""
     serial = next(_SERIALS)
-    routes = tuple(map(prefix_to_bytes, estate.BLOCKS[-following.MAX_ROUTES :]))
-    refusal = ends.host.name.ljust(following.MAX_REFUSAL, "x")
-    return following.encode(following.Report(serial, str(serial), routes, refusal=refusal))
+    routes = tuple(map(prefix_to_bytes, estate.BLOCKS[-assignments.MAX_ROUTES :]))
+    refusal = ends.host.name.ljust(assignments.MAX_REFUSAL, "x")
+    return assignments.encode(assignments.Report(serial, str(serial), routes, refusal=refusal))
 
 
 def _claim(_: Ends) -> bytes:
@@ -190,7 +205,7 @@ def _fragment(ends: Ends) -> bytes:
 
 
 def _first_part(_: Ends) -> bytes:
-    """Begin a long message whose other parts never come."""
+    """Build the first part of a multi-part message whose other parts are never sent."""
     return parts.split(next(_SERIALS).to_bytes(parts.PACKET_BYTES + 1), parts.PACKET_BYTES)[0]
 
 
@@ -198,7 +213,7 @@ _REPLY = codec.TYPE_MAP_REPLY
 ATTACKS = (
     MessageAttack("largest registration", _registration, codec.TYPE_MAP_NOTIFY, copies=1),
     MessageAttack("contact with a router", _lookup, _REPLY, copies=2),
-    MessageAttack("report", _report, following.MESSAGE),
+    MessageAttack("report", _report, assignments.MESSAGE),
     MessageAttack("claim of a group", _claim, holding.MESSAGE),
     MessageAttack("refresh", partial(_lookup, is_refresh=True), _REPLY, copies=2),
     MessageAttack("device query", _device_query, devices.MESSAGE),

@@ -31,7 +31,7 @@ TRY_AGAIN = (*UNAVAILABLE, HTTPStatus.TOO_MANY_REQUESTS)
 
 
 class Answer(NamedTuple):
-    """A response. Its body is not parsed, which would cost as much as it has cost the server."""
+    """An HTTP response, left unparsed because parsing costs as much CPU as producing it."""
 
     status: int
     body: bytes
@@ -44,13 +44,13 @@ class Portal:
     """Sends requests with the token of one tenant."""
 
     def __init__(self, lab: Lab, tenant: int, session: aiohttp.ClientSession) -> None:
-        """Use ``new_tenant``."""
+        """Do not call this directly; ``new_tenant`` creates the API client."""
         self.tenant = tenant
         self._lab = lab
         self._session = session
 
     async def ask(self, server: str, method: str, target: str, body: str | None) -> Answer:
-        """Send one request to one server."""
+        """Send one API request to one server, with the tenant's token."""
         url = f"https://{self._lab.addresses(server)[0]}:{PORT}{target}"
         try:
             async with self._session.request(method, url, data=body) as response:
@@ -59,7 +59,7 @@ class Portal:
             return Answer(NO_ANSWER, repr(error).encode())
 
     async def create(self, path: str, body: Json) -> Any:
-        """POST until a server has time for it, and return the result. Raises LabError."""
+        """Retry a POST until a server accepts it, and return the result. Raises LabError."""
 
         async def final_answer() -> Answer | None:
             for server in self._lab.server_names:
@@ -74,7 +74,10 @@ class Portal:
         return json.loads(answer.body)
 
     async def allow_endpoints(self, peer: str) -> None:
-        """As the ISP, allow a peer the endpoints that a real host would prove with cookies."""
+        """As the cluster's operator, let a peer register any endpoint in the lab's underlay.
+
+        A real host would instead prove each of its endpoints with a cookie from a server.
+        """
         allowed = {"allowed_endpoints": [str(UNDERLAY4)]}
         await self._lab.change("PATCH", f"/v1/peers/{peer}", allowed)
 
@@ -97,7 +100,7 @@ async def open_api(lab: Lab) -> None:
 
 
 def _create_token(lab: Lab, tenant: str) -> str | None:
-    """Try once, under a new name: an attempt that got no answer may have taken the last one."""
+    """Try once to create a token, under a new name: a timed-out try may have used the last."""
     rights = {"name": lab.unique_name(), "role": "operate", "tenant": tenant}
     client = Client(lab.file.servers[0].admin_socket)
     with suppress(UnavailableError):

@@ -44,8 +44,6 @@ CLOSED_ROUTES = (
     "GET /v1/servers",
     "DELETE /v1/servers/{name}",
     "GET /v1/status",
-    "GET /v1/test-alert",
-    "POST /v1/test-alert",
     "GET /v1/tokens",
     "POST /v1/tokens",
     "DELETE /v1/tokens/{name}",
@@ -55,7 +53,7 @@ _SERIALS = itertools.count()
 
 @dataclass(frozen=True, slots=True)
 class RequestAttack:
-    """A request, of which several copies are sent at once."""
+    """An expensive admin API request, of which several copies are sent at once."""
 
     route: str  # the method and the path, as the API declares them
     subject: str = NAME  # the values of that path's parameters, separated by slashes
@@ -67,7 +65,7 @@ class RequestAttack:
 
     @property
     def name(self) -> str:
-        """Its name in a history."""
+        """The attack's name in the run's history."""
         return f"{self.route} ({self.variant})" if self.variant else self.route
 
     @property
@@ -77,21 +75,27 @@ class RequestAttack:
 
     @property
     def target(self) -> str:
-        """The path and the query."""
+        """The request's URL path and query string."""
         values = itertools.cycle(self.subject.split("/"))
         path = re.sub(r"\{.*?\}", lambda _: next(values), self.route.split()[1])
         return f"{path}?{self.query}" if self.query else path
 
 
 def _device_without_address() -> Json:
-    """Return a device whose address lies beyond the crowd, and outside the networks it routes."""
+    """Return the request body for a new device for which finding a free address is slowest.
+
+    The allocator must skip the addresses of all peers, and the device's own routed networks.
+    """
     networks = [f"{POOL[-256 + 2 * number]}/31" for number in range(62)]
     return {"name": "t-homeless", "key": estate.new_key(), "prefixes": networks}
 
 
 @cache
 def _same_import() -> Json:
-    """Return an import that changes nothing after the first time, but could fill the log."""
+    """Return the body of a bulk import of large peers, which is the same each time.
+
+    Repeating it changes nothing, but could fill the replicated log.
+    """
     return {"peers": [estate.largest_peer(f"t-same{block}", block) for block in range(10, 16)]}
 
 
@@ -104,7 +108,7 @@ def _import_that_fails_last() -> Json:
 
 
 def _other_tags() -> Json:
-    """Under a policy, new tags make the servers judge all pairs of a peer again."""
+    """Return new tags for a peer, which make servers re-evaluate the policy for all its pairs."""
     return {"tags": [f"serial={next(_SERIALS)}", *TAGS[1:]]}
 
 
@@ -113,7 +117,10 @@ def _largest_group() -> Json:
 
 
 def _largest_certificate() -> Json:
-    """Return a change that is refused only at the end, because it would make the tenant signed."""
+    """Return the body of a peer update with a certificate of the maximum size.
+
+    A server refuses it only after all other work, because it would make the tenant signed.
+    """
     return {**_other_tags(), "certificate": b64encode(bytes(trust.MAX_BYTES)).decode()}
 
 
@@ -127,12 +134,12 @@ def _other_policy() -> Json:
 
 
 def _policy_with_late_error() -> Json:
-    """To name the line of the error, the parser has to search all that precedes it."""
+    """Return a policy with an error at its end, whose line number the parser must search for."""
     return {"text": "\n" * 130_000 + '# x\n[rules.""]\n'}
 
 
 def _policy_with_deep_keys() -> Json:
-    """Return the longest dotted keys, for which the TOML parser needs quadratic time."""
+    """Return a policy with very long dotted keys, which take the TOML parser quadratic time."""
     return {"text": "".join(f"k{number}{'.a' * 990} = 1\n" for number in range(60))}
 
 

@@ -1,7 +1,8 @@
-"""Sends the hostile tenant's attacks in turn, and records whether each has reached its work.
+"""Sends the hostile tenant's attacks in turn, and records whether a server has processed each.
 
-An attack is a volley and a pause, not a flood, and goes to one server at a time. The servers of a
-lab share a few cores, so the tenant's rightful share of all of them would be most of the machine.
+An attack is a burst (a *volley*) and a pause, not a flood, and goes to one server at a time. The
+servers of a lab share a few cores, so the tenant's quota at all of them would be most of the
+machine.
 """
 
 import asyncio
@@ -47,10 +48,13 @@ class Host(SimulatedClient):
         """Open its socket in a namespace; nothing is sent yet."""
         super().__init__(identity, netns, servers, rng, lambda _: None)
         self._cluster_key = cluster_key
-        self._heard: set[int | bytes] = set()  # kinds of messages
+        self._received_kinds: set[int | bytes] = set()  # kinds of messages
 
     def send(self, attack: MessageAttack, server: str) -> None:
-        """Send a volley. One that gets no answer has a lookup in front, which gets one."""
+        """Send a burst of one attack's messages to a server.
+
+        If the attack gets no answer, a lookup goes first, whose answer shows that packets arrive.
+        """
         for tunnel in self._tunnels.values():
             if attack.is_for_all or tunnel.server.name == server:
                 if attack.answer is None:
@@ -59,10 +63,10 @@ class Host(SimulatedClient):
                 for _ in range(attack.copies):
                     self._send_by(attack.way, tunnel, attack.build(ends))
 
-    def take_heard(self) -> set[int | bytes]:
+    def take_received_kinds(self) -> set[int | bytes]:
         """Return the kinds of the messages that have arrived since the last call."""
-        heard, self._heard = self._heard, set()
-        return heard
+        received, self._received_kinds = self._received_kinds, set()
+        return received
 
     def _send_by(self, way: Way, tunnel: Tunnel, data: bytes) -> None:
         match way:
@@ -77,13 +81,13 @@ class Host(SimulatedClient):
 
     def _on_datagram(self, tunnel: Tunnel, data: bytes) -> None:
         if data[0] in (nat_probe.ANSWER, search.ANSWER):
-            self._heard.add(data[0])
+            self._received_kinds.add(data[0])
         elif message := tunnel.receive(data):
-            self._heard.add(messages.kind_of(message))
+            self._received_kinds.add(messages.kind_of(message))
 
 
 class HostileTenant:
-    """The hostile tenant of a run, with its bystander."""
+    """Runs the attacks of the hostile tenant, and an honest tenant that measures their effect."""
 
     def __init__(
         self,
@@ -94,7 +98,7 @@ class HostileTenant:
         rng: Random,
         record: Callable[[Record], None],
     ) -> None:
-        """``rate``: volleys of requests per second, 0 for no such tenant."""
+        """Prepare the hostile tenant; ``rate`` is bursts of API requests per second, 0 for off."""
         self._lab = lab
         self._netns = netns
         self._rate = rate
@@ -112,7 +116,7 @@ class HostileTenant:
 
     @asynccontextmanager
     async def attacking(self, servers: Sequence[ServerEndpoint]) -> AsyncIterator[None]:
-        """Attack during the block."""
+        """Run the hostile tenant's attacks during the block."""
         if not self._rate:
             yield
             return
@@ -143,7 +147,7 @@ class HostileTenant:
     async def _add_hosts(
         self, stack: AsyncExitStack, servers: Sequence[ServerEndpoint], api: Portal
     ) -> list[Host]:
-        """Enrol all that the tenant owns; return the holder of an invitation, and the routers."""
+        """Enrol the tenant's peers; return a host with only an invitation, and the routers."""
         routers = estate.routers(api.tenant)
         for path, body in estate.enrolments(routers):
             await api.create(path, body)
@@ -164,11 +168,13 @@ class HostileTenant:
         while True:
             for attack in requests.ATTACKS:
                 pause_s = attack.copies / requests.COPIES / self._rate
-                await asyncio.gather(self._insist(api, attack), self._pace.sleep(pause_s))
+                await asyncio.gather(
+                    self._retry_until_served(api, attack), self._pace.sleep(pause_s)
+                )
             self._victim = self._rng.choice(self._lab.server_names)
 
-    async def _insist(self, api: Portal, attack: RequestAttack) -> None:
-        """Repeat a volley until a server has worked on it, because later attacks build on it."""
+    async def _retry_until_served(self, api: Portal, attack: RequestAttack) -> None:
+        """Retry a burst of requests until a server has processed it; later attacks depend on it."""
         target = attack.target.replace(LAST_INVITATION, self._last_invitation)
         body = json.dumps(attack.body()) if attack.body else None
         while True:
@@ -195,6 +201,6 @@ class HostileTenant:
             for host in hosts:
                 host.send(attack, self._victim)
             await self._pace.sleep(1 / MESSAGE_VOLLEYS / self._rate)
-            heard = {kind for host in hosts for kind in host.take_heard()}
-            error = "" if (attack.answer or TYPE_MAP_REPLY) in heard else "no answer"
+            received = {kind for host in hosts for kind in host.take_received_kinds()}
+            error = "" if (attack.answer or TYPE_MAP_REPLY) in received else "no answer"
             self._record(Volley(attack=attack.name, at=begun, error=error))

@@ -10,12 +10,12 @@ from typing_extensions import TypedDict
 
 from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.fields import Number, TenantRef, format_time
-from wgmap_cluster.admin.api.paging import DEFAULT_PAGE_SIZE, ROWS_PER_TURN, Page, PageSize
+from wgmap_cluster.admin.api.paging import DEFAULT_PAGE_SIZE, ROWS_PER_BATCH, Page, PageSize
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Audit, Author, Role
 
-MAX_SEARCH_TURNS = 100  # of one request, because a thousand tenants may have millions of rows
+MAX_SEARCH_BATCHES = 100  # of one request, because a thousand tenants may have millions of rows
 
 Words: TypeAlias = Annotated[
     str, Field(max_length=100, description="Only rows that have all of these words, in any case.")
@@ -96,8 +96,8 @@ class AuditTrail:
         selected = caller.select_tenant(self._machine.state, tenant)
         words = set(search.casefold().split())
         found: list[AuditView] = []
-        for _ in range(MAX_SEARCH_TURNS):
-            batch = self._machine.state.audit_trail(tenant=selected).before(after, ROWS_PER_TURN)
+        for _ in range(MAX_SEARCH_BATCHES):
+            batch = self._machine.state.audit_trail(tenant=selected).before(after, ROWS_PER_BATCH)
             if not batch:
                 return Page(found, None)
             views = (_audit_view(row, caller) for row in reversed(batch) if row.action != without)
@@ -110,7 +110,10 @@ class AuditTrail:
 
 
 def _has_words(view: AuditView, words: set[str]) -> bool:
-    """Search the view and not the row, or a tenant could guess the addresses that are hidden."""
+    """Return whether the text fields of an audit entry's view contain all the search words.
+
+    The view is searched instead of the stored row, so that no tenant can guess hidden addresses.
+    """
     text = " ".join(value for value in view.values() if isinstance(value, str)).casefold()
     return all(word in text for word in words)
 

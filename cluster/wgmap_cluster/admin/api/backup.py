@@ -18,7 +18,7 @@ from wgmap.errors import ConfigError, UnavailableError
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin import backup, tokens
 from wgmap_cluster.admin.api.executor import Execute, require_complete
-from wgmap_cluster.admin.api.route import BYTES, Barrier, Pieces, Route, parse
+from wgmap_cluster.admin.api.route import BYTES, Barrier, Chunks, Route, parse
 from wgmap_cluster.admin.backup import Envelope, Head, Rows
 from wgmap_cluster.config import ServerSection
 from wgmap_cluster.log.interface import OperatorsLog
@@ -48,7 +48,7 @@ PeerPath = Annotated[str, StringConstraints(pattern=f"^({NAME_PATTERN}/)?{NAME_P
 
 
 class RestoreOptions(Section):
-    """The first line of the body of a restore."""
+    """The options of a restore, which are the first line of its request body, in JSON."""
 
     # The SHA-256 of the backup and ``revoke``, by which an interrupted restore is recognised.
     digest: Annotated[str, StringConstraints(strict=True, pattern=r"^[0-9a-f]{64}$")]
@@ -94,14 +94,13 @@ class Backups:
             Route("POST", "/v1/restore", self.restore, Role.ADMIN, barrier=Barrier.RECOVERY),
         ]
 
-    async def take_backup(self, origin: Origin, encrypt_to: KeyField | None = None) -> Pieces:
+    async def take_backup(self, origin: Origin, encrypt_to: KeyField | None = None) -> Chunks:
         """Take a backup. With ``encrypt_to`` it is encrypted, and has this server's keys.
 
         The backup has every change that was acknowledged before the request, including the secrets
-        of plain LISP clients. The audit trail, also the one in the backup, records who took it.
-
-        Without a quorum the backup has the changes that this server has applied, and its head says
-        that it is not confirmed. Then only this server's journal records who took it.
+        of plain LISP clients. The audit trail, also the one in the backup, records who took the
+        backup. Without a quorum the backup has the changes that this server has applied, and its
+        head says that it is not confirmed. Then only this server's journal records who took it.
         """
         if self._running_backups >= MAX_BACKUPS:
             raise UnavailableError(f"{MAX_BACKUPS} backups are being taken already")
@@ -115,7 +114,7 @@ class Backups:
             else:
                 _log_unaudited(origin, "no quorum")
             machine = self._machine
-            pieces = backup.write(
+            chunks = backup.write(
                 machine.state,
                 machine.index,
                 origin.wall,
@@ -123,8 +122,8 @@ class Backups:
                 encryption,
                 confirmed=confirmed,
             )
-            for piece in pieces:
-                yield piece
+            for chunk in chunks:
+                yield chunk
         finally:
             self._running_backups -= 1
 
@@ -139,27 +138,27 @@ class Backups:
             # During an upgrade, or while a server is down, the backup matters more than its entry.
             _log_unaudited(origin, str(error))
 
-    async def restore(self, pieces: Pieces, origin: Origin) -> RestoredView:
+    async def restore(self, chunks: Chunks, origin: Origin) -> RestoredView:
         """Restore a backup into an empty cluster. The body is a line of JSON, then the backup.
 
         Repeating an interrupted request continues the restore. The status is 409 if the cluster is
-        not empty, and 400 if the backup is damaged or incomplete. A part of it may then have been
-        restored, and agents cannot register until a restore has finished.
+        not empty, and 400 if the backup is damaged or incomplete. A part of the backup may then
+        have been restored, and agents cannot register until a restore has finished.
         """
-        line, data = await _split_first_line(pieces)
+        line, data = await _split_first_line(chunks)
         options = parse(line, RestoreOptions)
         digest = bytes.fromhex(options.digest)
         reader = backup.Reader()
         converter = backup.RowConverter(self._machine.state.cluster.clock, options.revoke)
-        last_piece = 0  # Rows are proposed in numbered pieces.
-        already_restored = 0  # the number of pieces that an earlier request has applied
+        last_chunk = 0  # Rows are proposed in numbered chunks.
+        already_restored = 0  # the number of chunks that an earlier request has applied
 
         async def propose_rows(rows: Iterable[Row]) -> None:
-            nonlocal last_piece
+            nonlocal last_chunk
             for packed in pack(rows, backup.ROWS_BYTES):
-                last_piece += 1
-                if last_piece > already_restored:
-                    await self._execute_with_retry(RestoreRows(digest, last_piece, packed))
+                last_chunk += 1
+                if last_chunk > already_restored:
+                    await self._execute_with_retry(RestoreRows(digest, last_chunk, packed))
 
         while data:
             for frame in reader.feed(data):
@@ -170,17 +169,17 @@ class Backups:
                     already_restored = (await self._execute_with_retry(begin)).count
                 elif isinstance(frame, Rows):
                     await propose_rows(converter.convert(frame.rows()))
-            data = await anext(pieces, b"")
+            data = await anext(chunks, b"")
         head = reader.finish()
         assert isinstance(head, Head), "an envelope was refused"
         await propose_rows(converter.finish())
         detail = f"backup of {head.cluster_id.hex()} at {head.index} of {head.wall}"
-        await self._execute_with_retry(RestoreEnd(digest, last_piece, detail[:256], origin))
+        await self._execute_with_retry(RestoreEnd(digest, last_chunk, detail[:256], origin))
         unknown = set(options.revoke) - converter.revoked_names
         return self._restored_view(head, converter.revoked_names, unknown)
 
     async def _execute_with_retry(self, command: Command) -> Done:
-        """Retry while there is no quorum. Each command of a restore takes effect only once."""
+        """Execute a restore command, and retry while there is no quorum. It is idempotent."""
         for _ in range(MAX_ATTEMPTS - 1):
             try:
                 return await self._execute(command)
@@ -216,14 +215,14 @@ def _log_unaudited(origin: Origin, reason: str) -> None:
     _LOG.warning("a backup is not in the audit trail", operator=origin.operator, reason=reason)
 
 
-async def _split_first_line(pieces: Pieces) -> tuple[bytes, bytes]:
+async def _split_first_line(chunks: Chunks) -> tuple[bytes, bytes]:
     """Return the first line and the bytes that follow, which are empty only at the body's end."""
     data = b""
-    async for piece in pieces:
-        data += piece
+    async for chunk in chunks:
+        data += chunk
         line, newline, rest = data.partition(b"\n")
         if newline:
-            return line, rest or await anext(pieces, b"")
+            return line, rest or await anext(chunks, b"")
         if len(data) > MAX_OPTIONS_BYTES:
             break
     raise ConfigError("a restore begins with a line of JSON")

@@ -1,7 +1,7 @@
 """The caller of a request, and the part of the cluster that it may see.
 
 A token can be bound to one tenant. Handlers find tenants and peers only through the
-``Caller``, to which another tenant's look exactly like those that do not exist.
+``Caller``, which reports other tenants and their peers as not found.
 """
 
 from typing import NamedTuple
@@ -13,10 +13,10 @@ from wgmap_cluster.state.state import State
 
 
 class Caller(NamedTuple):
-    """The rights of a request. Clients give a tenant by name, and handlers also by number."""
+    """The rights of an API request: its role, and the tenant to which it is limited, if any."""
 
     role: Role
-    tenant: int | None = None  # the only one that it sees; None: the whole cluster
+    tenant: int | None = None  # the only tenant that the caller sees; None: the whole cluster
 
     @property
     def is_tenant(self) -> bool:
@@ -24,7 +24,7 @@ class Caller(NamedTuple):
         return self.tenant is not None
 
     def sees(self, tenant: int | None) -> bool:
-        """Return whether a row of a tenant is visible. None stands for the cluster's rows."""
+        """Return whether the caller may see a tenant's rows, or with None the cluster's rows."""
         return self.tenant is None or tenant == self.tenant
 
     def select_tenant(self, state: State, given: int | str | None) -> int | None:
@@ -38,13 +38,16 @@ class Caller(NamedTuple):
         return row.number
 
     def find_tenant(self, state: State, given: int | str | None) -> int:
-        """Return the tenant to use: by default the caller's, or 0. Raises NotFoundError."""
+        """Return the number of the given tenant, or else the caller's, or else 0 (``default``).
+
+        Raises NotFoundError if the given tenant does not exist or is hidden from the caller.
+        """
         return self.select_tenant(state, given) or 0
 
     def find_peer(
         self, state: State, name: str, given: int | str | None, kind: PeerKind | None = None
     ) -> Peer:
-        """Return a peer. The tenant may be left out if only one has a peer of that name.
+        """Return a peer. The tenant may be left out if the name is unique in the cluster.
 
         With ``kind``, other peers are ignored. Raises NotFoundError, or ConflictError if the name
         is ambiguous.
@@ -61,9 +64,15 @@ class Caller(NamedTuple):
         return peers[0]
 
     def forbid_tenant(self, what: str) -> None:
-        """Raise ForbiddenError for a tenant. ``what`` completes "it may not"."""
+        """Raise ForbiddenError if the caller is limited to one tenant.
+
+        ``what`` completes the message "only the cluster's operators can ...".
+        """
         if self.is_tenant:
-            raise ForbiddenError(f"this token is limited to one tenant, so it may not {what}")
+            raise ForbiddenError(
+                f"only the cluster's operators can {what}, so ask your provider;"
+                " this token is limited to one tenant"
+            )
 
 
 ROOT = Caller(Role.ADMIN)

@@ -7,8 +7,8 @@ from wgmap.errors import ChangedError, UnavailableError
 from wgmap.protocol.cluster_key import ClusterKey
 from wgmap_cluster.admin.api.executor import Execute, require_complete
 from wgmap_cluster.log.interface import OperatorsLog
+from wgmap_cluster.state.cluster_keys import usable_key
 from wgmap_cluster.state.machine import Machine
-from wgmap_cluster.state.signing_keys import usable_key
 from wgmap_cluster.stream.key_rotation import due_rotation
 
 MAX_ATTEMPTS = 50
@@ -16,10 +16,11 @@ RETRY_S = 0.1
 
 
 async def current_key(machine: Machine, log: OperatorsLog, execute: Execute) -> ClusterKey:
-    """Return a key that no former server knows. Raises UnavailableError.
+    """Return the cluster's public key for an invitation. Raises UnavailableError.
 
-    Just after the cluster's start or a server's removal there is none, and it is made here instead
-    of waiting for the leader. A former server could otherwise answer the invited host.
+    No removed server may know the key, or it could answer the invited host. Just after the
+    cluster's start or a server's removal there is no such key, so this function rotates the key
+    without waiting for the leader.
     """
     for attempt in range(MAX_ATTEMPTS):
         require_complete(machine.state)

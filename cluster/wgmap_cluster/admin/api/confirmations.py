@@ -1,4 +1,4 @@
-"""Waits until all servers enforce a change that takes a right away, and names those that don't."""
+"""Waits until all servers have applied a change of access rights, and lists those that have not."""
 
 import asyncio
 from collections.abc import Callable
@@ -29,7 +29,7 @@ class ConfirmedView(TypedDict):
 
 
 class Confirmations:
-    """Executes commands, and collects the servers' confirmations."""
+    """Executes commands that change the state, and waits until every server has applied them."""
 
     def __init__(
         self,
@@ -38,17 +38,21 @@ class Confirmations:
         collect_notes: Callable[[], Notes],
         staleness_s: float,
     ) -> None:
-        """``collect_notes`` returns the last note of each server."""
+        """Wrap ``execute``, so that a command can wait for every server's confirmation.
+
+        ``collect_notes`` returns the last status (``ServerNote``) of each server.
+        """
         self._machine = machine
         self._execute = execute
         self._collect_notes = collect_notes
         self._staleness_s = staleness_s
 
     async def execute(self, command: Command, name: str, *, for_agents: bool) -> ConfirmedView:
-        """Execute a command about ``name``. With ``for_agents`` the responders must have it too.
+        """Execute a command about ``name``, and wait for every server to confirm it.
 
-        This ends when all servers have applied it, or after twice the staleness limit. By then a
-        server that has not applied it has lost its lease. Raises as ``Executor.execute`` does.
+        With ``for_agents``, each server's responders must have the change too. The wait ends when
+        all servers have applied the command, or after twice the staleness limit. By then a server
+        that has not applied it has lost its lease. Raises as ``Executor.execute`` does.
         """
         started_at = now()
         done = await self._execute(command)

@@ -99,7 +99,7 @@ class Contacts:
             return UNKNOWN_PEER
 
     def _merge(self, reports: dict[str, ContactsReply]) -> list[ContactView]:
-        """Merge the servers' reports by pair of peers, the newest pair first."""
+        """Merge the servers' lists of sent notifications by pair of peers, newest pair first."""
         pairs: dict[tuple[int, int], list[NotificationView]] = {}
         for server, report in reports.items():
             for contact in report.contacts:

@@ -1,8 +1,8 @@
 """The stream of events, which a client can continue on any server.
 
 A stream is a position in a ``Feed``, so clients never delay the server. The cluster's stream also
-has this server's *observations* of the leader and of the other servers. They matter most while
-nothing can enter the log, so they are local, and have no ID.
+has this server's *observations* of the leader and of the other servers. Observations matter most
+while the log accepts no writes, so they are local, and have no ID.
 """
 
 import asyncio
@@ -11,6 +11,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import aclosing, suppress
 from dataclasses import replace
+from itertools import filterfalse
 from operator import itemgetter
 from typing import Annotated, NamedTuple, TypeAlias
 
@@ -21,7 +22,7 @@ from wgmap.errors import GoneError, UnavailableError
 from wgmap_cluster.admin.api.barrier import ReadBarrier
 from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.fields import TenantRef, format_time
-from wgmap_cluster.admin.api.route import JSON_LINES, Pieces, Route
+from wgmap_cluster.admin.api.route import JSON_LINES, Chunks, Route
 from wgmap_cluster.admin.feed import Feed
 from wgmap_cluster.log.interface import LogStatus, OperatorsLog
 from wgmap_cluster.state.commands import Origin
@@ -33,18 +34,33 @@ from wgmap_cluster.stream.watch import follow
 
 MAX_RECENT = 1000  # events in the answer to a request without a position
 MAX_OBSERVATIONS = 200
-EVENTS_PER_PIECE = 100  # Other requests are served between the pieces.
-MAX_PER_CALLER = 8  # streams of one token or user. No limit is shared, so none can be used up.
+EVENTS_PER_CHUNK = 100  # Other requests are served between the chunks.
+MAX_PER_CALLER = 8  # streams per token or user. No global limit exists that one could exhaust.
 KEEPALIVE_S = 5.0  # without events a blank line is sent, which detects a client that has gone
 POLL_S = 0.2  # between two checks of the log's status
 
 Follow: TypeAlias = Annotated[
     bool, Field(description="Keep the connection open and stream new events.")
 ]
+HideManaged: TypeAlias = Annotated[
+    bool, Field(description="Leave out the events about the current peers of shared gateways.")
+]
+# The subject of these events is a peer. A tenant or a token may have the same name as a peer.
+_PEER_EVENTS = {
+    "enrolled",
+    "changed",
+    "suspended",
+    "resumed",
+    "online",
+    "offline",
+    "registered",
+    "withdrawn",
+    "expired",
+}
 
 
 class EventView(TypedDict):
-    """One line of the stream."""
+    """One event as the API sends it: a JSON line of /v1/events."""
 
     id: str | None  # the position after it; null for an observation, and for "dropped"
     time: str
@@ -55,14 +71,14 @@ class EventView(TypedDict):
 
 
 class Observation(NamedTuple):
-    """A change that only this server may have seen."""
+    """A local event: a change of the leader or of a server's reachability, as seen from here."""
 
     after: int  # the number of the cluster's last event at that time
     view: EventView
 
 
 class EventHub:
-    """Handles /v1/events, and wakes the streams of the feeds that grow."""
+    """Handles /v1/events, and wakes the open streams when their feed has new events."""
 
     def __init__(
         self,
@@ -71,7 +87,10 @@ class EventHub:
         barrier: ReadBarrier,
         is_current: Callable[[], Awaitable[bool]],
     ) -> None:
-        """``is_current`` returns whether a quorum confirms this server's copy of the state."""
+        """Create the handler of /v1/events, with no open streams.
+
+        ``is_current`` returns whether a quorum confirms this server's copy of the state.
+        """
         self._machine = machine
         self._log = log
         self._barrier = barrier
@@ -79,7 +98,7 @@ class EventHub:
         self._time = ClusterTime(log)
         self.observations = deque[Observation](maxlen=MAX_OBSERVATIONS)  # oldest first
         self._observed = 0  # the number of observations by this process
-        self.followers = Counter[object]()  # open streams, by caller
+        self.open_streams = Counter[object]()  # open streams, by caller
         self._wakeups = defaultdict[int | None, asyncio.Event](asyncio.Event)  # by tenant
         self._closed = False
         self._leader: str | None = None
@@ -91,7 +110,7 @@ class EventHub:
         return [Route("GET", "/v1/events", self.stream_events, Role.READ, lines, media=JSON_LINES)]
 
     def with_positions(self, routes: Iterable[Route]) -> list[Route]:
-        """Return a resource's routes, of which the reading ones name a position in the stream."""
+        """Return the routes, with a Last-Event-ID header added to the responses of GET routes."""
         return [
             replace(route, position=self._end) if route.method == "GET" else route
             for route in routes
@@ -103,10 +122,14 @@ class EventHub:
     def _feed(self, tenant: int | None) -> Feed:
         return Feed(self._machine.state, tenant)
 
-    def recent(self, tenant: int | None = None) -> list[EventView]:
-        """Return the last events of a tenant, or those of the cluster with the observations."""
+    def recent(self, tenant: int | None = None, *, hide_managed: bool = False) -> list[EventView]:
+        """Return the last events of a tenant, or those of the whole cluster.
+
+        The cluster's include the changes of leader and reachability that this server has observed.
+        """
         feed = self._feed(tenant)
-        numbered = [(event.number, _view(feed, event)) for event in feed.last(MAX_RECENT)]
+        events = _visible(feed, feed.last(MAX_RECENT), hide_managed=hide_managed)
+        numbered = [(event.number, _view(feed, event)) for event in events]
         if tenant is None:
             numbered += self.observations
         return [view for _, view in sorted(numbered, key=itemgetter(0))]
@@ -118,13 +141,14 @@ class EventHub:
         tenant: TenantRef | None = None,
         last_event_id: str | None = None,
         caller: Caller = ROOT,
-    ) -> Pieces:
+        hide_managed: HideManaged = False,
+    ) -> Chunks:
         """Return the recent events as JSON lines, or stream new events.
 
-        With ``Last-Event-ID`` they begin after that event; the status 410 says to list again. A
-        stream without it begins with "started", which has an ID. A client that reads too slowly
-        gets "dropped", and must list again too. Each line is one item of the schema's array, or
-        is blank.
+        With ``Last-Event-ID`` the events begin after that event; the status 410 says to list again.
+        A stream without that header begins with "started", which has an ID. A client that reads too
+        slowly gets "dropped", and must list again too. Each line is one item of the schema's array,
+        or is blank.
         """
         if last_event_id is not None:
             await self._barrier.require(caller)  # The client may have been at a faster server.
@@ -132,39 +156,43 @@ class EventHub:
             await self._barrier.attempt()  # Another server may just have made the tenant.
         selected = caller.select_tenant(self._machine.state, tenant)
         if follow:
-            pieces = self._follow(origin, selected, last_event_id)
+            chunks = self._follow(origin, selected, last_event_id, hide_managed=hide_managed)
         elif last_event_id is not None:
-            pieces = self._replay(selected, last_event_id)
+            chunks = self._replay(selected, last_event_id, hide_managed=hide_managed)
         else:
-            yield _json_lines(self.recent(selected))
+            yield _json_lines(self.recent(selected, hide_managed=hide_managed))
             return
-        async with aclosing(pieces):
-            async for piece in pieces:
-                yield piece
+        async with aclosing(chunks):
+            async for chunk in chunks:
+                yield chunk
 
-    async def _replay(self, tenant: int | None, position: str) -> Pieces:
+    async def _replay(self, tenant: int | None, position: str, *, hide_managed: bool) -> Chunks:
         feed = self._feed(tenant)
         events = feed.after(position)
-        for start in range(0, len(events), EVENTS_PER_PIECE):
-            piece = events[start : start + EVENTS_PER_PIECE]
-            yield _json_lines(_view(feed, event) for event in piece)
+        for start in range(0, len(events), EVENTS_PER_CHUNK):
+            chunk = events[start : start + EVENTS_PER_CHUNK]
+            visible = _visible(feed, chunk, hide_managed=hide_managed)
+            yield _json_lines(_view(feed, event) for event in visible)
 
-    async def _follow(self, origin: Origin, tenant: int | None, given: str | None) -> Pieces:
+    async def _follow(
+        self, origin: Origin, tenant: int | None, given: str | None, *, hide_managed: bool
+    ) -> Chunks:
         name = origin.operator
-        follower = origin.person or name  # People of two tenants may have one name.
-        if self.followers[follower] >= MAX_PER_CALLER:
+        stream_owner = origin.person or name  # People of two tenants may have one name.
+        if self.open_streams[stream_owner] >= MAX_PER_CALLER:
             raise UnavailableError(f"{name} has {MAX_PER_CALLER} event streams already; close one")
         position = given or self._feed(tenant).end()
         self._feed(tenant).check(position)
         observed = self._observed
-        self.followers[follower] += 1
+        self.open_streams[stream_owner] += 1
         try:
-            # Even an empty piece sends the headers, so the client knows that it was admitted.
-            yield b"" if given else _json_lines([self._own_line("started") | {"id": position}])
+            # Even an empty chunk sends the headers, so the client knows that it was admitted.
+            yield b"" if given else _json_lines([self._local_event("started") | {"id": position}])
             while True:
                 feed = self._feed(tenant)
-                if events := feed.after(position, EVENTS_PER_PIECE):
+                if events := feed.after(position, EVENTS_PER_CHUNK):
                     position = feed.position(events[-1])
+                    events = _visible(feed, events, hide_managed=hide_managed)
                     yield _json_lines(_view(feed, event) for event in events)
                 elif tenant is None and observed < self._observed:
                     unsent = list(self.observations)[observed - self._observed :]
@@ -177,9 +205,9 @@ class EventHub:
                         return  # A client over TCP gets its events from another server.
                     yield b"\n"
         except GoneError as error:
-            yield _json_lines([self._own_line("dropped", detail=str(error))])
+            yield _json_lines([self._local_event("dropped", detail=str(error))])
         finally:
-            self.followers -= Counter([follower])  # This also deletes entries that reach 0.
+            self.open_streams -= Counter([stream_owner])  # This also deletes entries that reach 0.
 
     async def _is_cut_off(self) -> bool:
         with suppress(UnavailableError):
@@ -187,7 +215,7 @@ class EventHub:
         return True
 
     async def _wait(self, tenant: int | None) -> bool:
-        """Wait for news in a feed; return False after KEEPALIVE_S without any."""
+        """Wait for new events in a feed; return False after KEEPALIVE_S without any."""
         try:
             async with asyncio.timeout(KEEPALIVE_S):
                 return await self._wakeups[tenant].wait()
@@ -199,12 +227,12 @@ class EventHub:
             self._wakeups.pop(tenant).set()
 
     def close(self) -> None:
-        """End all streams."""
+        """End all open event streams to API clients."""
         self._closed = True
         self._wake(self._wakeups)
 
     async def run(self) -> None:
-        """Watch the state and the log until cancelled."""
+        """Wake the streams at new events, and note leader and server changes, until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._follow_changes())
             tasks.create_task(self._poll_log_status())
@@ -237,15 +265,26 @@ class EventHub:
 
     def _observe(self, event: str, subject: str, detail: str = "") -> None:
         after = self._machine.state.event_index.last_number
-        self.observations.append(Observation(after, self._own_line(event, subject, detail)))
+        self.observations.append(Observation(after, self._local_event(event, subject, detail)))
         self._observed += 1
         self._wake([None])
 
-    def _own_line(self, event: str, subject: str = "", detail: str = "") -> EventView:
+    def _local_event(self, event: str, subject: str = "", detail: str = "") -> EventView:
         time = self._time.isoformat()
         return EventView(
             id=None, time=time, event=event, subject=subject, detail=detail, tenant=None
         )
+
+
+def _visible(feed: Feed, events: list[Event], *, hide_managed: bool) -> list[Event]:
+    """Return the events; ``hide_managed`` omits those about the peers of a shared gateway."""
+
+    def is_about_managed_peer(event: Event) -> bool:
+        if event.tenant is None or event.kind not in _PEER_EVENTS:
+            return False
+        return any(peer.name == event.subject for peer in feed.state.managed_peers(event.tenant))
+
+    return list(filterfalse(is_about_managed_peer, events)) if hide_managed else events
 
 
 def _view(feed: Feed, event: Event) -> EventView:

@@ -1,10 +1,9 @@
 """Runs an operator's command through the replicated log, and turns a refusal into an error.
 
-Each command is first decided on this process's copy of the state, as a part of its request. One
-that is refused or changes nothing thus costs only its caller, and stays out of the log (ADR 28).
-
-A tenant pays for any other with its share of the log. Its commands run one at a time, so that
-others never wait behind more than one from each server.
+Each command is first decided on this process's copy of the state, as a part of its request. A
+command that is refused or changes nothing thus costs only its caller's CPU time, and stays out of
+the log (ADR 28). Every other command counts against its tenant's quota of log writes. A tenant's
+commands run one at a time, so other tenants wait behind at most one of them per server.
 """
 
 import asyncio
@@ -46,7 +45,7 @@ from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rules import decide
 from wgmap_cluster.state.state import State
 from wgmap_cluster.state.suspension import acting_tenant
-from wgmap_cluster.stream.log_share import LogShare, price_of
+from wgmap_cluster.stream.log_share import LogShare, cost_of
 from wgmap_cluster.stream.proposer import Proposer
 
 BARRIER_TIMEOUT_S = 1.5
@@ -81,22 +80,22 @@ _ERRORS: dict[Reason, type[WgmapError]] = {
 
 
 class Executor:
-    """Proposes the commands of all resources on behalf of one server."""
+    """Submits the API's commands (changes of the state) to the replicated log."""
 
     def __init__(self, server_name: str, machine: Machine, log: OperatorsLog) -> None:
         self._machine = machine
         self._log = log
         self._proposer = Proposer(server_name, log)
-        self._share = LogShare()
+        self._quota = LogShare()
         self._locks = WeakValueDictionary[int, asyncio.Lock]()  # by tenant
 
     async def execute(self, command: Command) -> Done:
-        """Decide a command, propose it if it changes rows, and wait until it is applied here.
+        """Check a command, submit it to the log if it changes rows, and wait until applied here.
 
         Raises ConfigError if the command is invalid in itself, ConflictError or NotFoundError if it
         does not fit the state, and UnavailableError without a quorum. In the last case the command
         may still take effect, as the message says; repeating it is harmless. Raises TooFastError
-        while a tenant has used up its share of the log.
+        while a tenant has exhausted its quota of log writes.
         """
         # The request's own barrier may be old by now, or a command before this one has lost a race.
         if await self._log.read_barrier(BARRIER_TIMEOUT_S) is None:
@@ -121,18 +120,18 @@ class Executor:
             command = decode(encode(command))  # Only decoding checks the limits of the fields.
             command = await self._proposer.complete(self._machine.state, command)
             applied = decide(self._machine.state, command)
-            # etcd has given stale answers to reads, so only a write confirms the end of a right.
+            # etcd has given stale answers to reads, so only a write confirms that access has ended.
             if not applied.rows and not _ends_access(command):
                 return Done(applied.subjects)
-            self._pay(tenant, price_of(command, applied.rows), is_urgent=_ends_access(command))
+            self._charge(tenant, cost_of(command, applied.rows), is_urgent=_ends_access(command))
             return await self._commit(command)
         except CommandError as error:
             raise ConfigError(str(error)) from error
         except RefusedError as error:
             return error.refused
 
-    def _pay(self, tenant: int, price: int, *, is_urgent: bool) -> None:
-        wait_s = self._share.take(self._machine.state, tenant, price, now(), is_urgent=is_urgent)
+    def _charge(self, tenant: int, cost: int, *, is_urgent: bool) -> None:
+        wait_s = self._quota.take(self._machine.state, tenant, cost, now(), is_urgent=is_urgent)
         if wait_s:
             raise TooFastError("this tenant has used up its share of changes", ceil(wait_s))
 

@@ -84,7 +84,7 @@ Certificate: TypeAlias = Annotated[
 
 
 def validity(max_days: int) -> AfterValidator:
-    """Return the validator of a period in seconds, whose error counts in days as people do."""
+    """Return the validator of a validity period in seconds. Its error gives the limit in days."""
 
     def check(seconds: int) -> int:
         if not 0 < seconds <= max_days * 86400:
@@ -105,7 +105,7 @@ def format_prefixes(prefixes: Iterable[bytes]) -> list[str]:
 
 
 def format_key(key: bytes) -> str | None:
-    """Return a public key, a certificate or a proof in base64, or None if it is empty."""
+    """Encode a public key, a certificate or a data key's signed proof in base64; None if empty."""
     return base64.b64encode(key).decode() if key else None
 
 

@@ -1,4 +1,4 @@
-"""The fleet in figures, for the first page of the web UI and for ``wgmap status``."""
+"""Peer counts and warnings, for the first page of the web UI and for ``wgmap status``."""
 
 from collections.abc import Callable, Iterator
 from itertools import islice
@@ -22,7 +22,7 @@ from wgmap_cluster.admin.fleet import (
 from wgmap_cluster.admin.gateway_health import GatewayHealth
 from wgmap_cluster.admin.health import unheld_problem
 from wgmap_cluster.log.interface import Problem
-from wgmap_cluster.rate_limit import in_turns
+from wgmap_cluster.runtime.rate_limit import round_robin
 from wgmap_cluster.state.audit import clones
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import DEFAULT_TENANT, Role
@@ -31,15 +31,36 @@ MAX_WARNINGS = 20
 
 
 class WarningView(TypedDict):
-    """Something that needs an operator soon, although the cluster is healthy."""
+    """A warning: a condition that needs an operator soon, although the cluster is healthy."""
 
     tenant: str
     what: str
     fix: str
 
 
+class StatusCountsView(TypedDict):
+    """The numbers of hosts, devices and groups by ``status``, without shared gateways' peers."""
+
+    online: int
+    offline: int
+    never_connected: int
+    suspended: int
+    revoked: int
+
+
+def status_counts(fleet: Fleet, tenant: int | None) -> StatusCountsView:
+    """Count the peers of one tenant, or with None of all tenants, by their status."""
+    return {
+        "online": fleet.count_unmanaged("online", tenant),
+        "offline": fleet.count_unmanaged("offline", tenant),
+        "never_connected": fleet.count_unmanaged("never_connected", tenant),
+        "suspended": fleet.count_unmanaged("suspended", tenant),
+        "revoked": fleet.count_unmanaged("revoked", tenant),
+    }
+
+
 class FleetView(TypedDict):
-    """The numbers of peers. ``peers`` counts hosts, and is the sum of the next three."""
+    """Peer counts and warnings. ``peers`` counts the online, offline and never joined hosts."""
 
     peers: int
     online: int
@@ -49,6 +70,7 @@ class FleetView(TypedDict):
     groups: int  # likewise
     suspended: int
     revoked: int
+    by_status: StatusCountsView
     warnings: list[WarningView]  # the most urgent first
 
 
@@ -75,9 +97,9 @@ class FleetSummary:
         return self.summarize(caller.select_tenant(self._machine.state, tenant))
 
     def outages(self) -> list[Problem]:
-        """Describe the shared gateways without an active machine, and the groups that nobody holds.
+        """Describe the shared gateways without an active machine, and groups without a holder.
 
-        Tenants' groups and empty ones are only warnings.
+        Groups outside the default tenant, and groups without members, cause only warnings.
         """
         gateways = filter(None, (health.outage() for health in self._gateways().values()))
         self._fleet.step(0)
@@ -86,18 +108,21 @@ class FleetSummary:
         return [*gateways, *(unheld_problem(self._machine.state, group) for group in used)]
 
     def summarize(self, tenant: int | None = None) -> FleetView:
-        """Return the figures without waiting. Just after a start they may be incomplete."""
+        """Return peer counts and warnings, without waiting for the peer index to catch up.
+
+        Just after a start they may therefore be incomplete.
+        """
         fleet = self._fleet
         fleet.step(tenant)
         warnings = list(self._gateway_warnings() if tenant is None else self._outage_of(tenant))
         tenants = fleet.tenants_with(UNHELD)[:MAX_WARNINGS] if tenant is None else [tenant]
         unheld = (group for each in tenants for group in fleet.first(UNHELD, each, MAX_WARNINGS))
-        for group in in_turns(unheld, attrgetter("tenant"))[:MAX_WARNINGS]:
+        for group in round_robin(unheld, attrgetter("tenant"))[:MAX_WARNINGS]:
             what, fix = unheld_problem(self._machine.state, group)
             warnings.append(
                 {"tenant": self._machine.state.tenant_label(group.tenant), "what": what, "fix": fix}
             )
-        warnings += in_turns(self._clone_warnings(tenant), itemgetter("tenant"))[:MAX_WARNINGS]
+        warnings += round_robin(self._clone_warnings(tenant), itemgetter("tenant"))[:MAX_WARNINGS]
         for usage in fleet.low_pools(tenant)[:MAX_WARNINGS]:
             label = self._machine.state.tenant_label(usage.tenant)
             level = f"has {usage.free} of {usage.capacity} addresses left"
@@ -117,6 +142,7 @@ class FleetSummary:
             "groups": fleet.count(GROUPS, tenant),
             "suspended": fleet.count("suspended", tenant),
             "revoked": fleet.count("revoked", tenant),
+            "by_status": status_counts(fleet, tenant),
             "warnings": warnings,
         }
 
@@ -127,7 +153,9 @@ class FleetSummary:
             if count := state.unsigned_count(number):
                 label = state.tenant_label(number)
                 what = f"the signed hosts of tenant {label} reject {count} of its peers as unsigned"
-                fix = "invite those again with --replace (docs/signing.md), or delete them"
+                fix = (
+                    "invite those again with --replace (docs/reference/signing.md), or delete them"
+                )
                 yield {"tenant": label, "what": what, "fix": fix}
 
     def _gateway_warnings(self) -> Iterator[WarningView]:
@@ -138,7 +166,7 @@ class FleetSummary:
                 yield {"tenant": tenant, "what": what, "fix": fix}
 
     def _outage_of(self, number: int) -> Iterator[WarningView]:
-        """Warn a tenant that is not served. The reason concerns the operator's machines."""
+        """Warn a tenant that its shared gateway is not serving it. Only operators see why."""
         tenant = self._machine.state.tenant(number)
         if tenant is None or tenant.placement is None:
             return
@@ -150,7 +178,10 @@ class FleetSummary:
             yield {"tenant": tenant.name, "what": what, "fix": fix}
 
     def _clone_warnings(self, tenant: int | None) -> list[WarningView]:
-        """Describe cloned hosts. They are no problem of the cluster: any host can claim that."""
+        """Return a warning for each cloned host, whose identity is in use on several machines.
+
+        Any host can fake a clone, so the cluster's health ignores them.
+        """
         state = self._machine.state
         warnings: list[WarningView] = []
         for (number, name), detail in sorted(clones(state, tenant=tenant).items()):

@@ -37,10 +37,10 @@ class Sample(TypedDict):
 
 
 class History:
-    """Computes samples from the increase of the counters, and handles /v1/history."""
+    """Computes the web UI's chart samples from the server's counters, and handles /v1/history."""
 
     def __init__(self, counters: Callable[[], CountersView], time: ClusterTime) -> None:
-        """``counters`` returns the current counters of the server's processes."""
+        """Start with no chart samples. ``counters`` returns the server's current counters."""
         self._counters = counters
         self._time = time
         self._samples: deque[Sample] = deque(maxlen=MAX_SAMPLES)
@@ -62,11 +62,11 @@ class History:
         return [sample for sample in self._samples if sample["number"] > after]
 
     def resume(self, samples: Iterable[Sample]) -> None:
-        """Continue after the samples of the previous process, unless the host has rebooted."""
+        """Load the previous admin process's chart samples, unless the machine has rebooted."""
         self._samples.extend(sample for sample in samples if sample["number"] <= now() * 1000)
 
     async def run(self) -> NoReturn:
-        """Take samples until cancelled."""
+        """Sample the server's rates and latencies periodically, until cancelled."""
         self._previous = self._counters()
         self._sampled_at = now()
         while True:
@@ -74,7 +74,7 @@ class History:
             self.take_sample()
 
     def take_sample(self) -> None:
-        """Add a sample that covers the time since the previous one."""
+        """Record the server's rates and latencies for the time since the previous sample."""
         current = self._counters()
         sampled_at = now()
         duration_s = max(sampled_at - self._sampled_at, 0.001)

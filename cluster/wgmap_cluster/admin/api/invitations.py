@@ -16,8 +16,8 @@ from wgmap_cluster.admin.api.executor import Execute
 from wgmap_cluster.admin.api.fields import Prefixes, TenantRef, validity
 from wgmap_cluster.admin.api.peers import PeerSettings, SettingsView, group_finder, settings_view
 from wgmap_cluster.admin.api.route import Route
-from wgmap_cluster.endpoints import invited_server
 from wgmap_cluster.log.interface import OperatorsLog
+from wgmap_cluster.membership.endpoints import invited_server
 from wgmap_cluster.state import rows
 from wgmap_cluster.state.commands import MAX_TUNNELS, Invite, Origin, Reason, Withdraw
 from wgmap_cluster.state.invitations import end_reason, tenant_of
@@ -62,7 +62,7 @@ class InvitationView(SettingsView):
     uses: int
     joined: int
     last: str | None  # the peer that joined last
-    person: str | None  # its maker, if that was a person who had signed in
+    person: str | None  # the creator, if that was a user signed in with OIDC
     expires_s: float | None  # null unless the invitation is open
 
 
@@ -95,9 +95,9 @@ class Invitations:
     async def invite(self, body: Invitation, origin: Origin, caller: Caller = ROOT) -> InvitedView:
         """Create an invitation. The response is the only copy of its secret.
 
-        A repetition makes another invitation. Of those for one name, only one can be used, and
-        one with a certificate withdraws the earlier ones.
-        An invitation ends at the latest with the API token that made it, but outlives a sign-in.
+        A repetition makes another invitation. Only one invitation per peer name can be used, and an
+        invitation with a certificate withdraws the earlier ones for its name. An invitation ends at
+        the latest with the API token that made it, but outlives a sign-in.
         """
         body.check_rights(caller)
         state = self._machine.state

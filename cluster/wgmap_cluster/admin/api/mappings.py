@@ -82,7 +82,7 @@ def mapping_view(row: Mapping, state: State) -> MappingView:
 
 
 def _owner_name(state: State, row: Mapping) -> str:
-    """Return "" if the peer was deleted or moved since a long list was begun."""
+    """Return the name of a mapping's peer, or "" if it was deleted or moved during a listing."""
     peer = state.peers.get(row.peer)
     if peer is None and state.cluster.restoring:
         raise UnavailableError(Reason.RESTORING)

@@ -87,7 +87,7 @@ class Problem(TypedDict):
 
 
 def with_document(routes: Iterable[Route]) -> list[Route]:
-    """Return the routes, and one more that serves the document of all of them."""
+    """Return the routes, plus the route that serves their OpenAPI document."""
 
     @cache  # Generating the document blocks the process for a tenth of a second.
     def describe(*, for_tenant: bool) -> Json:
@@ -144,7 +144,7 @@ def _operation(route: Route, schemas: Json) -> Json:
     if "body" in route.hints:
         schema = _schema(route.hints["body"], schemas, "validation")
         operation["requestBody"] = {"required": True, "content": {JSON: {"schema": schema}}}
-    elif "pieces" in route.hints:
+    elif "chunks" in route.hints:
         operation["requestBody"] = {"required": True, "content": {BYTES: {"schema": {}}}}
     return operation
 
@@ -164,7 +164,7 @@ def _parameters(route: Route) -> list[Json]:
 
 
 def _parameter_schema(schema: Json) -> Json:
-    """Remove null, which a query cannot express, and the title, which repeats the name."""
+    """Return a parameter's schema without null (a query cannot express it), title and default."""
     choices = [choice for choice in schema.pop("anyOf", ()) if choice.get("type") != "null"]
     result = {key: value for key, value in schema.items() if key not in ("title", "default")}
     if len(choices) == 1:
@@ -213,7 +213,7 @@ def _responses(route: Route, schemas: Json) -> Json:
 
 
 def _success_headers(route: Route) -> Iterator[str]:
-    """Yield the headers that ``http.routing`` sets, from the same properties of the route."""
+    """Yield the names of the headers that ``http.routing`` sets in a route's success response."""
     if route.etag or route.may_return(Polled):
         yield "ETag"
     if route.position:

@@ -20,7 +20,7 @@ from wgmap.wg.keys import PublicKey
 from wgmap_cluster.state.prefixes import overlaps
 
 DEFAULT_PAGE_SIZE = 100
-ROWS_PER_TURN = 500  # about a millisecond of scanning
+ROWS_PER_BATCH = 500  # about a millisecond of scanning
 RowT = TypeVar("RowT")
 
 Search: TypeAlias = Annotated[
@@ -35,7 +35,7 @@ PageSize: TypeAlias = Annotated[int, Field(ge=1, le=1000, description="Maximum n
 class Page(NamedTuple, Generic[RowT]):
     """One page of a list."""
 
-    rows: Iterable[RowT]  # They may be made only while they are sent.
+    rows: Iterable[RowT]  # may be generated lazily, while the response is sent
     total: int | None  # the number of rows in all pages together; None if too costly to count
     after: str | None = None  # the cursor for the next page; None on the last page
 
@@ -59,13 +59,13 @@ class SearchTerm:
     def matches(
         self, text: str, prefixes: Iterable[bytes], key: bytes, addresses: Collection[bytes | None]
     ) -> bool:
-        """Return whether the term is part of a row's text, or matches one of its other values."""
+        """Return whether the search term is in a row's text, or fits its key, address or prefix."""
         if self.text in text.lower() or self.key == key or self.address in addresses:
             return True
         return self.overlaps(prefixes)
 
     def overlaps(self, prefixes: Iterable[bytes]) -> bool:
-        """Return whether the term is an address or a prefix that overlaps one of these."""
+        """Return whether the search term is an address or prefix that overlaps a given prefix."""
         wanted = self.prefix
         return wanted is not None and any(overlaps(wanted, prefix) for prefix in prefixes)
 
@@ -78,13 +78,13 @@ async def scan(
 ) -> tuple[Iterator[RowT], int]:
     """Return the matching rows whose sort key is above ``after``, in order, and count all matches.
 
-    ``table`` must tolerate changes between two rows. Each batch is sorted by itself, and the result
-    merges them on demand, so no step takes long.
+    ``table`` must tolerate changes between two rows. Each batch is sorted separately, and the
+    result merges the batches lazily, so the event loop never blocks for long.
     """
     rows = iter(table)
     runs: list[list[RowT]] = []
     total = 0
-    while batch := list(islice(rows, ROWS_PER_TURN)):
+    while batch := list(islice(rows, ROWS_PER_BATCH)):
         run = sorted(filter(matches, batch), key=sort_key)
         total += len(run)
         runs.append(run if after is None else run[bisect_right(run, after, key=sort_key) :])

@@ -1,4 +1,4 @@
-"""The access rules of a tenant: show, compare, apply, remove and explain them."""
+"""The policy (ACL) of a tenant: show, compare, apply, remove and explain it."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -37,7 +37,7 @@ from wgmap_cluster.state import policies, prefixes
 from wgmap_cluster.state.commands import Origin, PutPolicyPiece, SetPolicy
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.prefixes import host
-from wgmap_cluster.state.rows import MAX_POLICY_PIECES, POLICY_PIECE_BYTES, Peer, PolicyPiece, Role
+from wgmap_cluster.state.rows import MAX_POLICY_CHUNKS, POLICY_CHUNK_BYTES, Peer, PolicyPiece, Role
 
 MAX_BODY_BYTES = 2 * file.OPERATOR_LIMITS.text_bytes  # JSON escapes quotes and line ends.
 TENANT_RATE = (0.5, 20)  # comparisons and changes per second, and burst, at each server
@@ -72,7 +72,7 @@ class PolicyView(TypedDict):
 
 
 class DiffView(TypedDict):
-    """The effects that a policy would have."""
+    """The result of a policy's dry run: changed rules, and peer pairs that would lose access."""
 
     tenant: str
     etag: int  # of the policy with which it was compared; pass it as If-Match
@@ -85,7 +85,7 @@ class DiffView(TypedDict):
 
 
 class TagDiffView(TypedDict):
-    """The effects that a change of a peer's tags would have."""
+    """The result of a tag change's dry run: the peer pairs that would lose access."""
 
     revision: int  # of the peer with which it was compared; it may be passed as If-Match
     added: list[str]
@@ -97,14 +97,14 @@ class TagDiffView(TypedDict):
 
 
 class NearRuleView(TypedDict):
-    """A rule that does not allow a connection, and what it lacks."""
+    """An ACL rule that almost allows a connection, with the conditions that are not met."""
 
     rule: str
     lacks: list[str]
 
 
 class WhyView(TypedDict):
-    """The decision about one connection."""
+    """The ACL's verdict on one connection, with the rules behind it."""
 
     tenant: str
     source: str  # the names of the two peers
@@ -173,7 +173,7 @@ class Policies:
     ) -> DiffView:
         """Check a policy, and show the rules that would change and the pairs that would be cut.
 
-        A pair counts if one of the two has looked the other up within the TTL.
+        A pair of peers counts if one of the two has looked the other up within the TTL.
         """
         async with self._admitted(caller):
             number = self._find_tenant(caller, tenant)
@@ -227,7 +227,7 @@ class Policies:
         try:
             losses = await self._tag_losses(peer, tags, policy, caller)
         except (ConfigError, UnavailableError) as error:
-            # A limit on comparisons must not keep anybody from taking a right away.
+            # The rate limit on comparisons must not block the removal of access.
             view["warnings"] = [f"pairs may be cut: the comparison failed ({error})"]
             return view
         view["losses"] = losses.listed
@@ -262,12 +262,12 @@ class Policies:
         async with self._admitted(caller):
             number = self._find_tenant(caller, tenant)
             data = await self._parse(body, caller)
-            if len(data) > MAX_POLICY_PIECES * POLICY_PIECE_BYTES:
+            if len(data) > MAX_POLICY_CHUNKS * POLICY_CHUNK_BYTES:
                 raise ConfigError("the policy is too large for the log; use fewer or wider rules")
             digest = sha256(data).digest()
-            for position, start in enumerate(range(0, len(data), POLICY_PIECE_BYTES)):
-                piece = data[start : start + POLICY_PIECE_BYTES]
-                row = PolicyPiece(number, digest, position, piece)
+            for position, start in enumerate(range(0, len(data), POLICY_CHUNK_BYTES)):
+                chunk = data[start : start + POLICY_CHUNK_BYTES]
+                row = PolicyPiece(number, digest, position, chunk)
                 await self._execute(PutPolicyPiece(row, origin))
             old = self._document(number) or Document()
             summary = _summarize(old.rule_set, _decode(data).rule_set)
@@ -336,7 +336,7 @@ class Policies:
 
     @asynccontextmanager
     async def _admitted(self, caller: Caller) -> AsyncIterator[None]:
-        """Limit a tenant's expensive requests to a rate, and to one at a time."""
+        """Rate-limit a tenant's expensive policy requests, and allow only one at a time."""
         if not caller.is_tenant:
             yield
             return
@@ -371,7 +371,10 @@ class Policies:
         return None if content is None else _decode(content)
 
     def _find_exit(self, tenant: int, name: str, destination: str) -> End:
-        """Return an address of the Internet behind an exit. Raises NotFoundError or ConfigError."""
+        """Return the destination of an ACL check: a public address behind the named exit node.
+
+        Raises NotFoundError or ConfigError.
+        """
         end = self._find_end(tenant, name)
         if not end.spec.is_exit:
             raise ConfigError(f"{end.name} is not an exit; an operator makes it one with --exit")

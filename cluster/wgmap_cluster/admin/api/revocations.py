@@ -21,7 +21,7 @@ from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Peer, Revocation, Role
 from wgmap_cluster.state.state import State
 
-MAX_TENANT_PREFIXES = 4000  # in one response, which is made in one step
+MAX_TENANT_PREFIXES = 4000  # in one response, which is built without yielding
 MAX_REVOCATIONS = 1000  # in one response
 # Per second and burst, for each tenant at each server. All agents of the cluster follow the numbers
 # of revocations, which have 32 bits.
@@ -93,7 +93,7 @@ class Revocations:
         tenant: TenantRef | None = None,
         caller: Caller = ROOT,
     ) -> AccessView:
-        """Let a suspended peer take part again."""
+        """Resume a suspended peer, which restores its access."""
         peer = self._find(caller, name, tenant)
         command = SetSuspended(peer.name, peer.tenant, False, origin, revision)
         return await self._execute(command, peer)
@@ -134,7 +134,7 @@ class Revocations:
         return {**result, "warnings": warnings}
 
     def _find(self, caller: Caller, name: str, tenant: int | str | None) -> Peer:
-        """Charge a tenant for a request, and return the peer that it names."""
+        """Count a request against the tenant's rate limit, and return the named peer."""
         if caller.is_tenant and not self._tenant_limit.allows(caller.tenant, now()):
             raise UnavailableError(
                 "not done: this tenant suspends and deletes peers too often; try again later"

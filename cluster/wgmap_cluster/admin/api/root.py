@@ -8,7 +8,6 @@ from contextlib import suppress
 from wgmap.clock import now
 from wgmap.errors import UnavailableError
 from wgmap_cluster.admin.api import openapi
-from wgmap_cluster.admin.api.alerts import TestAlert
 from wgmap_cluster.admin.api.audit import AuditTrail
 from wgmap_cluster.admin.api.backup import Backups
 from wgmap_cluster.admin.api.barrier import ReadBarrier
@@ -58,8 +57,9 @@ class AdminApi:
         *,
         lease_until: Callable[[], float] = lambda: math.inf,
     ) -> None:
-        """``note`` returns the status that this server publishes, ``counters`` its counters.
+        """Create all API resources on one server's state and log.
 
+        ``note`` returns the status that this server publishes, ``counters`` its counters.
         ``lease_until`` returns until when ``machine`` is known to be current.
         ``voters`` is None on etcd.
         """
@@ -97,7 +97,6 @@ class AdminApi:
         self.contacts = Contacts(self.name, machine, log, responders)
         self.events = EventHub(machine, log, self.barrier, self.is_current)
         self.history = History(counters, self.time)
-        self.test_alert = TestAlert(has_metrics=config.metrics.listen is not None)
 
     async def is_current(self) -> bool:
         """Return whether a quorum confirms this server's state. Raises UnavailableError."""
@@ -107,7 +106,7 @@ class AdminApi:
         return await self.barrier.wait()
 
     def gateway_health(self) -> dict[str, GatewayHealth]:
-        """Judge the shared gateways, unless this server lacks the quorum to get their reports."""
+        """Return each shared gateway's health; nothing without a quorum, as it may be stale."""
         with suppress(UnavailableError):  # The replica is starting.
             if now() < self._lease_until() and self._note().authoritative:
                 return of_all_gateways(self.machine.state, self.time.unix_time())
@@ -136,6 +135,5 @@ class AdminApi:
                 *self.contacts.routes(),
                 *self.events.routes(),
                 *self.history.routes(),
-                *self.test_alert.routes(),
             ]
         )

@@ -4,15 +4,15 @@ A handler is a function that knows nothing of HTTP. Its docstring is its descrip
 the names of its parameters say where their values come from:
 
 - ``body``: the request's JSON, validated by the parameter's type;
-- ``pieces``: the request's body as a stream of bytes;
+- ``chunks``: the request's body as a stream of bytes;
 - ``origin``: the caller, for the audit trail;
-- ``caller``: its rights. Only a handler with this parameter is open to tenants' tokens;
+- ``caller``: the caller's rights. Only a handler with this parameter is open to tenants' tokens;
 - ``revision``: the value of If-Match (RFC 9110, 13.1.1), or None;
 - ``last_event_id``: the value of Last-Event-ID, or None;
 - any other name: the path or the query, in which a parameter of type ``tuple`` may be repeated.
 
-It returns a JSON value, an iterator of values (streamed as an array), a ``Page``, ``Pieces`` or
-``Polled``. A WgmapError that it raises becomes application/problem+json (RFC 9457).
+A handler returns a JSON value, an iterator of values (streamed as an array), a ``Page``, ``Chunks``
+or ``Polled``. A WgmapError that it raises becomes application/problem+json (RFC 9457).
 
 The command line imports request models, so this module must not import aiohttp, which loads slowly.
 """
@@ -43,29 +43,29 @@ LAST_EVENT_ID = "Last-Event-ID"
 IF_MATCH = re.compile(r'^(?:(?:W/)?"([0-9]{1,18})"|\*)$')
 MAX_BODY_BYTES = 64 * 1024
 # These show a server's own view, so they wait for no other server. Without a quorum a server cannot
-# know that a token is still valid, and shows it nothing else.
+# know that a token is still valid, and serves no other path to a token's user.
 DIAGNOSTIC_PATHS = frozenset(
     f"/v1/{name}" for name in ("counters", "events", "history", "servers", "status", "whoami")
 )
-_SPECIAL_PARAMETERS = frozenset({"body", "caller", "pieces", "origin", "revision", "last_event_id"})
+_SPECIAL_PARAMETERS = frozenset({"body", "caller", "chunks", "origin", "revision", "last_event_id"})
 
-Pieces: TypeAlias = AsyncGenerator[bytes, None]  # a streamed body of a request or a response
+Chunks: TypeAlias = AsyncGenerator[bytes, None]  # a streamed body of a request or a response
 
 
 @dataclass(frozen=True)
 class Polled:
-    """Encoded JSON that clients ask for again and again. With its ETag they get only a 304."""
+    """An encoded JSON response that clients poll. A request with its ETag gets the status 304."""
 
     data: bytes
 
 
 class Barrier(Enum):
-    """Whether a read barrier precedes a handler (``api.barrier``)."""
+    """Whether a handler first waits until the local state has all acknowledged changes."""
 
     REQUIRED = auto()  # 503 without a quorum, or during a restore. The default, except of GET.
     RECOVERY = auto()  # 503 without a quorum. The handler also runs during a restore.
     OPTIONAL = auto()  # Without a quorum the handler reads a stale state. The default of GET.
-    OWN = auto()  # The handler runs one itself, because its answer says whether that succeeded.
+    OWN = auto()  # The handler runs the barrier itself, and reports the outcome in its answer.
 
 
 @dataclass(frozen=True)
@@ -104,7 +104,7 @@ class Route:
 
     @cached_property
     def parameters(self) -> type[Section]:
-        """The model that validates the path and the query."""
+        """The pydantic model that validates the parameters in the URL's path and query string."""
         fields: dict[str, Any] = {}
         for name, parameter in inspect.signature(self.function).parameters.items():
             if name not in _SPECIAL_PARAMETERS:
@@ -113,7 +113,7 @@ class Route:
         return create_model("Parameters", __base__=Section, **fields)
 
     def is_repeatable(self, name: str) -> bool:
-        """Return whether a query may give this parameter more than once."""
+        """Return whether a URL's query string may give this parameter more than once."""
         field = self.parameters.model_fields.get(name)
         return field is not None and typing.get_origin(field.annotation) is tuple
 

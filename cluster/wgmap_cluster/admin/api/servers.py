@@ -16,9 +16,9 @@ from wgmap_cluster.admin.api.executor import Execute
 from wgmap_cluster.admin.api.fields import format_key
 from wgmap_cluster.admin.api.invitations import Invitations, InvitedView, ValidField
 from wgmap_cluster.admin.api.route import Barrier, Route
-from wgmap_cluster.endpoints import given_endpoints
 from wgmap_cluster.log.interface import LogStatus, OperatorsLog
 from wgmap_cluster.log.voters import OperatorsVoters, RefusedError, voter_names
+from wgmap_cluster.membership.endpoints import given_endpoints
 from wgmap_cluster.state.commands import Origin, RetireServer
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Role, Server
@@ -44,7 +44,7 @@ class NewLeader(Section):
 
 
 class MemberView(TypedDict):
-    """A server in ``wgmap server list``. Addresses and keys are null if it has no row."""
+    """A server in ``wgmap server list``. Addresses and keys are null if the state lacks it."""
 
     name: str
     leader: bool
@@ -178,7 +178,7 @@ class Servers:
             )
 
     async def _answers_now(self, name: str) -> bool:
-        """Ask a server an empty question, since a dead one counts as connected for a moment."""
+        """Probe a server with an empty request, because a dead one briefly stays "connected"."""
         if name == self._name:
             return True
         if not self._is_connected(name, self._log.status()):

@@ -5,7 +5,6 @@ from collections.abc import Callable
 
 from typing_extensions import TypedDict
 
-from wgmap_cluster import certificates
 from wgmap_cluster.admin.api.fleet import FleetSummary, WarningView
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.health import (
@@ -21,6 +20,7 @@ from wgmap_cluster.admin.health import (
     summarize,
 )
 from wgmap_cluster.admin.ports import Port
+from wgmap_cluster.listeners import certificates
 from wgmap_cluster.log.interface import LogStatus, OperatorsLog
 from wgmap_cluster.log.voters import OperatorsVoters, voter_names
 from wgmap_cluster.state.machine import Machine, digest
@@ -72,7 +72,10 @@ class Status:
         *,
         fleet: FleetSummary,
     ) -> None:
-        """``note`` returns the status that this server publishes, ``counters`` its counters."""
+        """Create the status handlers, and the monitor of the cluster's health.
+
+        ``note`` returns the status that this server publishes, ``counters`` its counters.
+        """
         self._name = server_name
         self._machine = machine
         self._log = log
@@ -94,7 +97,7 @@ class Status:
         ]
 
     def watch(self, port: Port) -> None:
-        """Report a problem for as long as another program has this port."""
+        """Monitor a TCP port, and report a problem while another program has bound it."""
         self._ports.append(port)
 
     def show_status(self, servers_only: bool = False) -> StatusView:
@@ -151,7 +154,7 @@ class Status:
         return {"applied_index": applied_index, "digest": value.hex()}
 
     def collect_notes(self) -> dict[str, ServerNote | None]:
-        """Return the last note of each server, or None, in the order of their names.
+        """Return each server's last status (``ServerNote``) or None, sorted by server name.
 
         Raises UnavailableError while this server's replica is starting.
         """

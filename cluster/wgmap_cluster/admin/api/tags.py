@@ -1,4 +1,4 @@
-"""Tags in requests: their types, and the changes that peers and groups take."""
+"""Tags in requests: their field types, and the edits to the tags of a peer or group."""
 
 import re
 from typing import Annotated, TypeAlias
@@ -44,9 +44,9 @@ TagFilter: TypeAlias = Annotated[
 
 
 class TagChange(Section):
-    """A change of tags: `tags` replaces all, then `remove_tags` go, and then `add_tags` come.
+    """An edit of tags, in this order: `tags` replaces all, then `remove_tags`, then `add_tags`.
 
-    To remove KEY removes KEY=VALUE too. An added tag replaces the one with the same key.
+    Removing KEY also removes KEY=VALUE. An added tag replaces any tag with the same key.
     """
 
     tags: Tags | None = None

@@ -27,21 +27,22 @@ from wgmap_cluster.admin.api.fields import (
     format_prefixes,
     pack_prefixes,
 )
+from wgmap_cluster.admin.api.fleet import StatusCountsView, status_counts
 from wgmap_cluster.admin.api.paging import Cursor, Page, PageSize, scan
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.fleet import (
     HOSTS_OFFLINE,
     HOSTS_ONLINE,
-    PEERS_PER_TURN,
+    PEERS_PER_BATCH,
     Entry,
     Fleet,
     narrow,
     natural_order,
     search_text,
 )
-from wgmap_cluster.agent_config import is_outdated
-from wgmap_cluster.device_file import DEFAULT_DOMAIN
 from wgmap_cluster.log.interface import OperatorsLog
+from wgmap_cluster.peer_config.agent_config import is_outdated
+from wgmap_cluster.peer_config.device_file import DEFAULT_DOMAIN
 from wgmap_cluster.state.commands import (
     DeleteTenant,
     LeaveGateway,
@@ -58,9 +59,9 @@ from wgmap_cluster.state.rows import DEFAULT_TENANT, Placement, Role, Tenant
 from wgmap_cluster.state.tenants import etag
 from wgmap_cluster.stream.notes import ClusterTime
 
-# A deletion waits for the hosts to report their suspension: until none has done so for PATIENCE_S,
+# A deletion waits for the hosts to report their suspension: until none has done so for IDLE_WAIT_S,
 # in which a notice is sent four times, and never longer than MAX_WAIT_S.
-PATIENCE_S = 10.0
+IDLE_WAIT_S = 10.0
 MAX_WAIT_S = 60.0
 SEAT_WAIT_S = 30.0  # after that, for a shared gateway's machines, which need about 5 s
 POLL_S = 0.2
@@ -71,8 +72,10 @@ Search: TypeAlias = Annotated[
 ]
 TenantState: TypeAlias = Literal["active", "suspended", "deleting"]
 Order: TypeAlias = Annotated[
-    Literal["name", "peers", "offline", "pool_free"],
-    Field(description="By name, most peers, most offline hosts, or fewest free addresses."),
+    Literal["name", "peers", "offline", "offline_peers", "pool_free"],
+    Field(
+        description="By name, most peers, most offline hosts or peers, or fewest free addresses."
+    ),
 ]
 Count: TypeAlias = Annotated[int, Field(strict=True, ge=0, lt=1 << 32)]
 Bytes: TypeAlias = Annotated[int, Field(strict=True, ge=0, lt=1 << 53)]
@@ -146,6 +149,7 @@ class TenantView(TypedDict):
     unsigned_peers: int  # that its signed hosts reject; 0 unless it is signed
     online: int  # hosts
     offline: int  # hosts, without those that never joined
+    by_status: StatusCountsView
     max_peers: int | None  # null if there is no limit
     bytes: int  # of each server's memory that its rows can take
     max_bytes: int | None  # null if there is no limit
@@ -195,7 +199,10 @@ def _position(rank: int, name: str) -> tuple[int, str]:
 
 
 def _parse_cursor(cursor: str) -> tuple[int, str]:
-    """Convert ``RANK,NAME`` to a position, which stays valid if that tenant changes or goes."""
+    """Convert the paging cursor ``RANK,NAME`` to a sort key in the list of tenants.
+
+    The key stays valid if the named tenant is changed or deleted.
+    """
     match = re.fullmatch("(-?[0-9]+),(.+)", cursor)
     if match is None:
         raise ConfigError("after: must be the value in the header Link of the previous page")
@@ -264,7 +271,7 @@ class Tenants:
         return Page(map(self._view, page), total, cursor)
 
     def _rank(self, number: int, order: Order) -> int:
-        """Return the value by which a tenant is sorted before its name counts."""
+        """Return a tenant's primary sort key. The name breaks ties."""
         match order:
             case "name":
                 return int(number != DEFAULT_TENANT.number)
@@ -272,6 +279,8 @@ class Tenants:
                 return -self._machine.state.own_peer_count(number)
             case "offline":
                 return -self._fleet.count(HOSTS_OFFLINE, number)
+            case "offline_peers":
+                return -self._fleet.count_unmanaged("offline", number)
             case "pool_free":
                 return self._fleet.pool_usage(number).free
 
@@ -313,7 +322,7 @@ class Tenants:
         }
 
     async def _count_outdated_devices(self, old: TenantView, new: TenantView) -> int:
-        """Count the files whose line AllowedIPs or DNS changes with a tenant's settings."""
+        """Count the device configs whose AllowedIPs or DNS changes with the tenant's settings."""
         has_new_overlay = set(old["overlay"]) != set(new["overlay"])
         has_new_domain = (old["domain"] or DEFAULT_DOMAIN) != (new["domain"] or DEFAULT_DOMAIN)
         if not (has_new_overlay or has_new_domain):
@@ -337,7 +346,7 @@ class Tenants:
     async def resume_tenant(
         self, tenant: TenantRef, origin: Origin, revision: int | None = None
     ) -> ConfirmedView:
-        """Let a suspended tenant work again. Peers that are suspended themselves stay so."""
+        """Resume a suspended tenant. Peers that were suspended individually stay suspended."""
         number = self._find(tenant, revision)
         return await self._set_suspended(number, origin, suspended=False)
 
@@ -385,9 +394,10 @@ class Tenants:
         return {**view, "unconfirmed_hosts": hosts, "unconfirmed_seats": seats}
 
     async def _wait_for_seats(self, placement: Placement | None) -> list[int]:
-        """Wait until a shared gateway has removed an unlisted tenant; return the doubtful seats.
+        """Wait until a shared gateway has removed a tenant; return the seats that did not confirm.
 
-        A silent machine may have got the tenant after its last report, so it is always doubtful.
+        A machine that sends no status reports may have added the tenant after its last one, so its
+        seat is always returned.
         """
         deadline = now() + SEAT_WAIT_S
         while placement:
@@ -400,10 +410,10 @@ class Tenants:
         return []
 
     async def _wait_for_hosts(self, tenant: int) -> int:
-        """Wait for a suspended tenant's hosts to report that, and return how many have not.
+        """Wait for a tenant's hosts to confirm its suspension; return how many have not.
 
-        A deleted host has no control tunnel, so this is the last chance to tell it. The agents on
-        a shared gateway report nothing, because its machines remove them.
+        A deleted host has no control tunnel, so this is the last chance to notify the host. The
+        agents on a shared gateway report nothing, because its machines remove them.
         """
         state = self._machine.state
         managed = {peer.number for peer in state.managed_peers(tenant)}
@@ -414,18 +424,20 @@ class Tenants:
             hosts = await self._unconfirmed(numbers)
             if len(hosts) < len(numbers):
                 progress_at = now()
-            is_late = now() >= min(progress_at + PATIENCE_S, started_at + MAX_WAIT_S)
+            is_late = now() >= min(progress_at + IDLE_WAIT_S, started_at + MAX_WAIT_S)
             if is_late or not hosts:
                 return len(hosts)
             numbers = hosts
             await asyncio.sleep(POLL_S)
 
     async def _unconfirmed(self, numbers: list[int]) -> list[int]:
-        """Return the hosts among these that have ever run, and have not reported their settings."""
+        """Return the given hosts that have ever run, but not confirmed their current settings."""
         hosts = []
-        for start in range(0, len(numbers), PEERS_PER_TURN):
+        for start in range(0, len(numbers), PEERS_PER_BATCH):
             state = self._machine.state
-            for host in filter(None, map(state.peers.get, numbers[start : start + PEERS_PER_TURN])):
+            for host in filter(
+                None, map(state.peers.get, numbers[start : start + PEERS_PER_BATCH])
+            ):
                 is_unreported = host.report is None and host.number in state.registrations
                 if is_unreported or is_outdated(host, state):
                     hosts.append(host.number)
@@ -448,6 +460,7 @@ class Tenants:
             "unsigned_peers": state.unsigned_count(number),
             "online": self._fleet.count(HOSTS_ONLINE, number),
             "offline": self._fleet.count(HOSTS_OFFLINE, number),
+            "by_status": status_counts(self._fleet, number),
             "max_peers": peer_limit(row),
             "bytes": state.footprint(number).size,
             "max_bytes": byte_limit(row),

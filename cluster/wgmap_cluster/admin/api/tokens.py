@@ -64,11 +64,11 @@ class NewToken(Section):
 
 
 class RightsView(TypedDict):
-    """A caller, and what it may do."""
+    """The principal of a request: its name, role and tenant."""
 
     name: str
     role: str  # read | operate | admin | gateway
-    tenant: str | None  # the only one that it sees; null: the whole cluster
+    tenant: str | None  # the only tenant that the principal sees; null: the whole cluster
 
 
 class TokenView(RightsView):
@@ -133,7 +133,7 @@ class Tokens:
         """Revoke a token, and list the servers that have applied the revocation.
 
         A server that has not applied it within twice the staleness limit has lost its lease, and
-        shows token holders nothing but its own status.
+        shows clients with a token nothing but its own status.
         """
         if keep_invitations:
             await self._keep_invitations(name, origin)

@@ -53,7 +53,7 @@ class DeviceUsageView(TypedDict):
 def seat_usage_commands(
     state: State, gateway: str, seat: int, report: SeatReport, origin: Origin
 ) -> Iterator[RecordUsage]:
-    """Return the commands for a machine's counters. Only the tenants of its own gateway count."""
+    """Return the commands that record a machine's traffic counters, for its gateway's tenants."""
     readings = []
     for tenant, placement in placed_tenants(state, gateway):
         if counts := report.counters.get(placement.id):
@@ -102,7 +102,7 @@ class UsageReports:
     ) -> Iterator[UsageView]:
         """List each tenant's bytes through shared gateways, their exits, and the servers' relays.
 
-        No answer of any server is lower than an earlier one, so it needs a quorum.
+        The totals never decrease, whichever server answers, so the request needs a quorum.
         """
         state = self._machine.state
         selected = caller.select_tenant(state, tenant)
@@ -114,7 +114,7 @@ class UsageReports:
     ) -> Iterator[DeviceUsageView]:
         """List the bytes of a tenant's devices, or of one device, as reported by their gateways.
 
-        They are not for bills: a gateway may lie, and counts anew after a restart or a failover.
+        Do not bill by these counters: a gateway may lie, and resets them at a restart or failover.
         """
         state = self._machine.state
         if name:

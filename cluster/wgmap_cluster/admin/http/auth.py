@@ -1,10 +1,10 @@
 """Authentication over TCP: bearer tokens, and rate limits for requests with and without one.
 
-The guard only finds the caller's rights. ``routing`` decides whether they are enough.
+The guard only finds the caller's rights. ``routing`` decides whether those rights suffice.
 
 A refusal ends its connection. A wrong ID token therefore needs a TLS handshake of its own, and the
-pace of handshakes (``connections``) also limits the signatures that strangers can have checked,
-and the read barriers that they can cause.
+rate limit on handshakes (``connections``) also limits the signature checks and read barriers that
+unauthenticated clients can cause.
 """
 
 from http import HTTPStatus
@@ -25,12 +25,12 @@ from wgmap_cluster.admin.api.root import AdminApi
 from wgmap_cluster.admin.api.route import DIAGNOSTIC_PATHS
 from wgmap_cluster.admin.http import ui_files
 from wgmap_cluster.admin.http.connections import MAX_PER_TENANT, MAX_PER_TOKEN, Connections
-from wgmap_cluster.admin.http.routing import AUTHORIZE, CALLER, HOLDER, problem
+from wgmap_cluster.admin.http.routing import AUTHORIZE, CALLER, PRINCIPAL, problem
 from wgmap_cluster.admin.oidc import id_tokens
 from wgmap_cluster.admin.oidc.discovery import SETTINGS_PATH
 from wgmap_cluster.admin.oidc.provider import Provider
-from wgmap_cluster.admin.tokens import Holder, Person, TokenError
-from wgmap_cluster.rate_limit import processor_s
+from wgmap_cluster.admin.tokens import Person, Principal, TokenError
+from wgmap_cluster.runtime.rate_limit import cpu_time_s
 
 REQUESTS = (50.0, 200)  # per second and burst, for each token
 TENANT_REQUESTS = (100.0, 400)  # likewise for all tokens of one tenant
@@ -42,10 +42,13 @@ _LOG = Log("admin")
 
 
 class Guard:
-    """Lets requests with a valid token reach their handlers. Others get the means to sign in."""
+    """Authenticates requests over TCP. Only the web UI and the sign-in settings need no token."""
 
     def __init__(self, api: AdminApi, connections: Connections, provider: Provider | None) -> None:
-        """Without a ``provider``, only API tokens are accepted."""
+        """Set up authentication and rate limits for API requests over TCP.
+
+        Without an OpenID Connect ``provider``, only API tokens are accepted.
+        """
         self._machine = api.machine
         self._is_current = api.is_current
         self._barrier = api.barrier
@@ -70,47 +73,47 @@ class Guard:
                 await self._provider.client_settings() if self._provider else None
             )
         try:
-            holder = await self._identify(request)
+            principal = await self._identify(request)
         except TokenError as error:
             return self._unauthorized(request, str(error))
-        if tokens.has_expired(holder, self._time.unix_time()):
-            advice = "sign in again" if isinstance(holder, Person) else "ask for a new one"
+        if tokens.has_expired(principal, self._time.unix_time()):
+            advice = "sign in again" if isinstance(principal, Person) else "ask for a new one"
             answer = self._unauthorized(request, f"the token has expired; {advice}")
             if answer.status == HTTPStatus.UNAUTHORIZED:  # Its source is within the rate limit.
                 await self._require_quorum()  # A lone server has only its own clock.
             return answer
-        return await self._admit(request, holder, handler)
+        return await self._admit(request, principal, handler)
 
     async def _admit(
-        self, request: web.Request, holder: Holder, handler: Handler
+        self, request: web.Request, principal: Principal, handler: Handler
     ) -> web.StreamResponse:
-        """Call the handler with the rights of a valid token, within the token's limits."""
-        if refusal := self._check_limits(request, holder):
+        """Call the handler with the rights of a valid token, within the token's rate limits."""
+        if refusal := self._check_limits(request, principal):
             return _too_many(refusal)
-        request[HOLDER] = holder
-        request[CALLER] = Caller(holder.role, holder.tenant)
-        request[AUTHORIZE] = lambda confirmed: self._authorize(holder, request.path, confirmed)
+        request[PRINCIPAL] = principal
+        request[CALLER] = Caller(principal.role, principal.tenant)
+        request[AUTHORIZE] = lambda confirmed: self._authorize(principal, request.path, confirmed)
         request[_IS_LAST] = self._connections.is_last(request)
         with self._connections.serving(request):
-            if holder.tenant is None:
+            if principal.tenant is None:
                 return await handler(request)
-            return await self._meter.run(holder.tenant, handler(request))
+            return await self._meter.run(principal.tenant, handler(request))
 
-    async def _identify(self, request: web.Request) -> Holder:
-        """Like ``_find_holder``, also if another server has just made the token or its tenant."""
+    async def _identify(self, request: web.Request) -> Principal:
+        """Return the request's principal. Retry after a read barrier, as the token may be new."""
         text = tokens.bearer_token(request.headers)
         index = self._machine.index
         try:
-            return await self._find_holder(text)
+            return await self._find_principal(text)
         except TokenError:
             if text and self._allows_failure(request):
                 await self._barrier.attempt()
             if self._machine.index == index:
                 raise
-        return await self._find_holder(text)
+        return await self._find_principal(text)
 
-    async def _find_holder(self, text: str) -> Holder:
-        """Identify a token, which may have expired. Raises TokenError or UnavailableError."""
+    async def _find_principal(self, text: str) -> Principal:
+        """Return a token's principal, even if expired. Raises TokenError or UnavailableError."""
         if self._provider is not None and id_tokens.is_id_token(text):
             try:
                 return self._verify(text, self._provider)
@@ -123,34 +126,34 @@ class Guard:
         return token
 
     def _verify(self, text: str, provider: Provider) -> Person:
-        """Verify an ID token. A tenant pays for a valid one, as for the rest of its request."""
-        started_at = processor_s()
+        """Verify an ID token. The CPU time for a valid token is charged to its tenant."""
+        started_at = cpu_time_s()
         unix_time = self._time.unix_time()
         person = id_tokens.verify(
             text, provider.keys, provider.config, self._machine.state, unix_time
         )
         if person.tenant is not None and not tokens.has_expired(person, unix_time):
-            self._meter.charge(person.tenant, processor_s() - started_at)
+            self._meter.charge(person.tenant, cpu_time_s() - started_at)
         return person
 
-    def _check_limits(self, request: web.Request, holder: Holder) -> str | None:
+    def _check_limits(self, request: web.Request, principal: Principal) -> str | None:
         """Count a request against its token's limits, and return why it is refused, or None."""
-        if not self._requests.allows((holder.tenant, holder.operator), now()):
+        if not self._requests.allows((principal.tenant, principal.operator), now()):
             return "too many requests with this token"
-        tenant = holder.tenant
+        tenant = principal.tenant
         if tenant is not None and not self._tenant_requests.allows(tenant, now()):
             return "too many requests with the tokens of this tenant"
         if tenant is not None and self._meter.debt_s(tenant):
             return "this tenant's requests cause too much work; ask for fewer rows"
-        if not self._connections.claim(request.protocol, holder):
+        if not self._connections.claim(request.protocol, principal):
             return f"this token has {MAX_PER_TOKEN} connections, or its tenant {MAX_PER_TENANT}"
         return None
 
-    async def _authorize(self, holder: Holder, path: str, is_confirmed: bool) -> None:
-        """Check the token again once the whole request is here, which its sender can delay."""
+    async def _authorize(self, principal: Principal, path: str, is_confirmed: bool) -> None:
+        """Check the token again after the whole request has arrived, which a client can delay."""
         if not is_confirmed and path not in DIAGNOSTIC_PATHS:
             await self._require_quorum()
-        if not tokens.is_valid(self._machine.state, holder, self._time.unix_time()):
+        if not tokens.is_valid(self._machine.state, principal, self._time.unix_time()):
             raise ForbiddenError("the token has just been revoked, or has expired")
 
     async def _require_quorum(self) -> None:
@@ -160,7 +163,10 @@ class Guard:
             )
 
     def _allows_failure(self, request: web.Request) -> bool:
-        """Charge the source once for a request without a valid token; False beyond its limit."""
+        """Count a request without a valid token against its source address; False over the limit.
+
+        A request is counted only once.
+        """
         if _IS_WITHIN_FAILURES not in request:
             request[_IS_WITHIN_FAILURES] = self._failures.allows(_source(request), now())
         return request[_IS_WITHIN_FAILURES]
@@ -171,7 +177,8 @@ class Guard:
             answer = problem(HTTPStatus.UNAUTHORIZED, detail)
         else:
             answer = _too_many(f"{detail} (too many requests without a valid token)")
-        # Strangers may share the source, so both answers give the reason and ask for a sign-in.
+        # Several clients may share a source (NAT), so both answers give the reason and ask for a
+        # sign-in.
         answer.headers["WWW-Authenticate"] = 'Bearer realm="wgmap"'
         return answer
 
@@ -190,7 +197,7 @@ class Guard:
 
 
 async def close_unless_admitted(request: web.Request, response: web.StreamResponse) -> None:
-    """End the connection after an answer that no token's limit has counted, or that is its last.
+    """Close the connection after a request that was not admitted, or is marked as its last.
 
     Otherwise any client could keep the process busy with pipelined requests or an endless body.
     This is a response hook because aiohttp answers some requests before any middleware.

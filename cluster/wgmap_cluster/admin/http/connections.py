@@ -1,15 +1,15 @@
-"""Accepts the API's TCP connections, and limits them for each token and for anonymous clients.
+"""Accepts the API's TCP connections, and limits them for each token and for clients without one.
 
 A connection counts from ``accept``, before TLS, until its socket is closed and its last request is
-finished. It is anonymous until a valid token is shown on it, and then belongs to that token.
-Anonymous connections displace only each other (``acceptor``), and each token has a share of its
-own: neither anonymous clients nor other tokens can use up a token's connections, except that the
-tokens of one tenant also have a share together.
+finished. It is anonymous (unauthenticated) until a request on it has a valid token, and then
+belongs to that token. Anonymous connections displace only each other (``acceptor``), and each token
+has its own connection quota: neither anonymous clients nor other tokens can use up a token's
+connections, except that the tokens of one tenant also have a joint quota.
 
-A TLS handshake costs time before any token is known. So handshakes are paced, not refused: sources
-at which the cluster's operators were seen go first, and then the source that has had the fewest.
-After the handshake, a record can cost time and bring no byte of HTTP, so ``Connection`` counts
-the records beneath TLS.
+A TLS handshake costs CPU time before any token is known. So handshakes are rate-limited by a fair
+queue, not refused: source addresses of the cluster's operators go first, and then the source with
+the fewest recent handshakes. After the handshake, a TLS record can cost CPU time and carry no HTTP
+data, so ``Connection`` counts the records beneath TLS.
 """
 
 import asyncio
@@ -26,12 +26,12 @@ from aiohttp import web
 from wgmap.addresses import Endpoint
 from wgmap.clock import now
 from wgmap.limits.token_bucket import RateLimiter
-from wgmap_cluster.acceptor import Acceptor, ClientSocket, start_tls
 from wgmap_cluster.admin import tokens
 from wgmap_cluster.admin.http.routing import MAX_TENANT_BODY_BYTES
 from wgmap_cluster.admin.metering import Meter
-from wgmap_cluster.certificates import Certificate
-from wgmap_cluster.rate_limit import ProcessorBudget
+from wgmap_cluster.listeners.acceptor import Acceptor, ClientSocket, start_tls
+from wgmap_cluster.listeners.certificates import Certificate
+from wgmap_cluster.runtime.rate_limit import CpuBudget
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Role
 from wgmap_cluster.stream.notes import ClusterTime
@@ -45,25 +45,25 @@ MAX_AHEAD_BYTES = 32 << 10  # beyond the requests that were begun; an ID token h
 MAX_RECEIVED_BYTES = 2 << 20
 USED_UP_BYTES = 1 << 20  # After these, an answer tells the client to connect again.
 MAX_RECORDS = 256  # of TLS, before a connection's first admitted request and after each
-MAX_READ_BYTES = 4096  # from one connection in one turn of the event loop
-RECORD_S = 0.000012  # of processor time for the costliest record, a KeyUpdate
+MAX_READ_BYTES = 4096  # from one connection in one event-loop iteration
+RECORD_S = 0.000012  # of CPU time for the costliest record, a KeyUpdate
 HANDSHAKES = (100.0, 600)  # per second and burst, of all sources
 SOURCE_HANDSHAKES = (50.0, 300)  # likewise of each
-HANDSHAKE_S = 0.002  # of processor time, which a tenant pays when it shows its token
-MAX_OPERATOR_SOURCES = 256  # The one that has made no connection for longest is forgotten.
+HANDSHAKE_S = 0.002  # of CPU time, charged to a tenant when its token is authenticated
+MAX_OPERATOR_SOURCES = 256  # The least recently used source is evicted.
 COLLECT_EVERY = 512  # connections between two garbage collections
-FULL_COLLECTIONS = (0.03, 0.0)  # their part of the processor; each takes 0.3 s at 100,000 peers
+FULL_COLLECTIONS = (0.03, 0.0)  # their fraction of a CPU; each takes 0.3 s at 100,000 peers
 _RECORD_HEADER = struct.Struct("!B2xH")  # type and length (RFC 8446, section 5.1)
 _RECORD_TYPES = range(20, 24)  # OpenSSL also takes a hello of SSL 2, which has another header.
 
 
 class Connection(ClientSocket):
-    """An accepted socket, which fails before TLS gets more than MAX_RECORDS."""
+    """An accepted socket that counts TLS records, and aborts after more than MAX_RECORDS."""
 
     def __init__(self, accepted: socket.socket, remote: Endpoint, now: float) -> None:
         super().__init__(accepted, remote, now)
-        self.holder: tokens.Holder | None = None  # its token; None while it is anonymous
-        self.is_waiting = True  # for the turn of its handshake; asyncio does not have it yet
+        self.principal: tokens.Principal | None = None  # its token; None while it is anonymous
+        self.is_waiting = True  # queued for its handshake; asyncio does not own the socket yet
         self.is_serving = False
         self.received_bytes = 0
         self.allowed_bytes = MAX_AHEAD_BYTES
@@ -73,7 +73,7 @@ class Connection(ClientSocket):
         self._body_bytes_left = 0
 
     def recv_into(self, buffer: Any, nbytes: int = 0, flags: int = 0) -> int:
-        """Read like any socket, as asyncio's TLS does. Raises ConnectionAbortedError."""
+        """Read for asyncio's TLS layer, and count the records. Raises ConnectionAbortedError."""
         size = super().recv_into(buffer, MAX_READ_BYTES if self.is_limited else nbytes, flags)
         self._count_records(self._partial_header + buffer[:size])
         return size
@@ -94,7 +94,7 @@ class Connection(ClientSocket):
         return self.has_ended and not self.is_serving
 
     def abort(self) -> None:
-        """End the connection, and close the socket unless asyncio has it."""
+        """End the connection, and close its socket here if it still awaits its TLS handshake."""
         super().abort()
         if self.is_waiting:
             self.is_waiting = False
@@ -102,7 +102,7 @@ class Connection(ClientSocket):
 
 
 class _MeteredProtocol(asyncio.Protocol):
-    """Stands between TLS and HTTP, limits what a client sends, and charges a tenant for parsing."""
+    """A layer between TLS and HTTP that limits received bytes, and charges tenants for parsing."""
 
     def __init__(self, http: asyncio.Protocol, connection: Connection, meter: Meter) -> None:
         self._http = http
@@ -111,7 +111,7 @@ class _MeteredProtocol(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         connection = self._connection
-        tenant = connection.holder.tenant if connection.holder else None
+        tenant = connection.principal.tenant if connection.principal else None
         if connection.is_limited:
             connection.received_bytes += len(data)
         if connection.received_bytes > min(connection.allowed_bytes, MAX_RECEIVED_BYTES):
@@ -149,7 +149,7 @@ class Connections(Acceptor[Connection]):
         self._has_waiting = asyncio.Event()
         self._handshakes = RateLimiter(*HANDSHAKES)
         self._source_handshakes = RateLimiter(*SOURCE_HANDSHAKES)
-        self._full_collections = ProcessorBudget(*FULL_COLLECTIONS)
+        self._full_collections = CpuBudget(*FULL_COLLECTIONS)
 
     async def serve(
         self, listener: socket.socket, factory: Callable[[], asyncio.Protocol], tls: Certificate
@@ -164,20 +164,20 @@ class Connections(Acceptor[Connection]):
         return Connection(accepted, remote, now)
 
     def _queue(self, protocol: asyncio.Protocol, connection: Connection) -> None:
-        """Let a new connection wait for its handshake."""
+        """Queue a new connection for its TLS handshake."""
         self._open[protocol] = connection
         self._forget_finished()
         self._limit_garbage()
         self._has_waiting.set()
 
     async def _start_handshakes(self, tasks: asyncio.TaskGroup, tls: Certificate) -> NoReturn:
-        """Start the handshakes of waiting connections, at most one in each turn of the loop."""
+        """Start the handshakes of waiting connections, at most one per event-loop iteration."""
         while True:
             await self._has_waiting.wait()
             waiting = [protocol for protocol, entry in self._open.items() if entry.is_waiting]
             if not waiting:
                 self._has_waiting.clear()
-            elif protocol := self._take_turn(waiting):
+            elif protocol := self._admit_next_handshake(waiting):
                 assert isinstance(protocol, asyncio.Protocol), "the factory has made it"
                 connection = self._open[protocol]
                 connection.is_waiting = False
@@ -187,8 +187,10 @@ class Connections(Acceptor[Connection]):
             else:
                 await asyncio.sleep(self._handshakes.interval_s)
 
-    def _take_turn(self, waiting: list[asyncio.BaseProtocol]) -> asyncio.BaseProtocol | None:
-        """Charge for the next handshake and return its connection, or None if none may start."""
+    def _admit_next_handshake(
+        self, waiting: list[asyncio.BaseProtocol]
+    ) -> asyncio.BaseProtocol | None:
+        """Pick the next connection for a handshake and charge its source; None if rate-limited."""
         time_s = now()
         limit = self._source_handshakes
         _, burst = SOURCE_HANDSHAKES
@@ -208,44 +210,50 @@ class Connections(Acceptor[Connection]):
         return protocol
 
     def begin(self, request: web.Request) -> None:
-        """Allow the bytes of a request. Even a refused client sends its body before it reads."""
+        """Raise a connection's limit of received bytes by the size of the request that begins.
+
+        This precedes authentication, because even a refused client sends its body first.
+        """
         if connection := self._open.get(request.protocol):
             connection.allowed_bytes += _request_bytes(request)
 
-    def claim(self, protocol: asyncio.BaseProtocol, holder: tokens.Holder) -> bool:
-        """Count a connection against a token; False if its share is used up, or it is closed."""
+    def claim(self, protocol: asyncio.BaseProtocol, principal: tokens.Principal) -> bool:
+        """Count a connection against a token; False if over quota or already closed."""
         connection = self._open.get(protocol)
         if connection is None or connection.is_finished():
             return False
-        if connection.holder == holder:
+        if connection.principal == principal:
             return True
         self._forget_finished()
-        holders = (other.holder for other in self._open.values() if other is not connection)
-        names = [other.operator for other in holders if other and other.tenant == holder.tenant]
-        if names.count(holder.operator) >= MAX_PER_TOKEN:
+        principals = (other.principal for other in self._open.values() if other is not connection)
+        names = [
+            other.operator for other in principals if other and other.tenant == principal.tenant
+        ]
+        if names.count(principal.operator) >= MAX_PER_TOKEN:
             return False
-        if holder.tenant is not None and len(names) >= MAX_PER_TENANT:
+        if principal.tenant is not None and len(names) >= MAX_PER_TENANT:
             return False
-        connection.holder = holder
+        connection.principal = principal
         self._anonymous.discard(connection.entry)
-        connection.is_limited = holder.tenant is not None or holder.role is Role.GATEWAY
-        if holder.tenant is None:
+        connection.is_limited = principal.tenant is not None or principal.role is Role.GATEWAY
+        if principal.tenant is None:
             self._remember_operator(connection.source)
         else:
-            self._meter.charge(holder.tenant, HANDSHAKE_S)
+            self._meter.charge(principal.tenant, HANDSHAKE_S)
         return True
 
     def _remember_operator(self, source: bytes) -> None:
-        """Exempt a source, so that a flood from many sources displaces none of its connections."""
+        """Exempt an operator's source address, so that no flood displaces its connections."""
         self._exempt.pop(source, None)
         self._exempt[source] = MAX_PER_TOKEN
         if len(self._exempt) > MAX_OPERATOR_SOURCES:
             del self._exempt[next(iter(self._exempt))]
 
     def is_last(self, request: web.Request) -> bool:
-        """Return whether a connection that was just claimed should end after this request.
+        """Return whether a tenant's or gateway's connection should close after this request.
 
-        After a body of unknown length, the rest of its allowance would be left for headers.
+        It closes once it has received many bytes, or after a body of unknown length, whose unused
+        byte allowance could otherwise be spent on headers.
         """
         connection = self._open[request.protocol]
         is_used_up = connection.received_bytes > USED_UP_BYTES or _is_chunked(request)
@@ -253,12 +261,12 @@ class Connections(Acceptor[Connection]):
 
     @contextmanager
     def serving(self, request: web.Request) -> Iterator[None]:
-        """Keep a connection that was just claimed in its token's share while a request runs."""
+        """Keep a connection counted in its token's quota while a request on it is being handled."""
         connection = self._open[request.protocol]
         if _is_chunked(request):
             connection.allowed_bytes += MAX_TENANT_BODY_BYTES
-        if connection.holder and connection.holder.tenant is not None:
-            self._meter.charge(connection.holder.tenant, RECORD_S * connection.records)
+        if connection.principal and connection.principal.tenant is not None:
+            self._meter.charge(connection.principal.tenant, RECORD_S * connection.records)
         connection.records = 0
         connection.is_serving = True
         try:
@@ -271,7 +279,7 @@ class Connections(Acceptor[Connection]):
 
         ``wgmap.daemon.collector`` freezes objects that are alive when it runs, and collects them
         only once an hour. Without this collection, anonymous clients could fill gigabytes by then.
-        To examine the frozen objects too takes long, and so has a budget.
+        A full collection, which includes the frozen objects, is slow and so has a CPU budget.
         """
         self._accepted += 1
         if self._accepted % COLLECT_EVERY:
@@ -285,17 +293,17 @@ class Connections(Acceptor[Connection]):
             gc.freeze()
 
     def expire(self, now: float) -> None:
-        """End the connections that showed no token in time, or whose token has ended."""
+        """End the connections that showed no token in time, or whose token is no longer valid."""
         super().expire(now)
         unix_time = self._time.unix_time()
         for connection in self._open.values():
-            holder = connection.holder
-            if holder and not tokens.is_valid(self._machine.state, holder, unix_time):
+            principal = connection.principal
+            if principal and not tokens.is_valid(self._machine.state, principal, unix_time):
                 self._end(connection)
         self._forget_finished()
 
     def close_waiting(self) -> None:
-        """Close the connections of which the HTTP server does not know yet."""
+        """Close the connections that are still queued for their TLS handshake."""
         for connection in self._open.values():
             if connection.is_waiting:
                 connection.abort()

@@ -35,25 +35,27 @@ from wgmap_cluster.admin.api.route import (
     IF_MATCH,
     LAST_EVENT_ID,
     Barrier,
-    Pieces,
+    Chunks,
     Polled,
     Route,
     parse_body,
 )
-from wgmap_cluster.admin.tokens import Holder, Person
+from wgmap_cluster.admin.tokens import Person, Principal
 from wgmap_cluster.log.interface import LogError
 from wgmap_cluster.state.commands import Origin
 from wgmap_cluster.state.rows import Author, Role, Token
 from wgmap_cluster.stream.notes import ClusterTime
 
-ROWS_PER_PIECE = 200  # of a long array; other requests are served between the pieces
-PIECE_BYTES = 32 * 1024  # A piece also ends at this size, because a tenant can make its rows long.
-WRITE_S = 30.0  # timeout for writing one piece of a response
+ROWS_PER_CHUNK = 200  # of a long array; other requests are served between the chunks
+CHUNK_BYTES = 32 * 1024  # A chunk also ends at this size, because a tenant can make its rows long.
+WRITE_S = 30.0  # timeout for writing one chunk of a response
 READ_BYTES = 64 * 1024
-READ_S = 60.0  # timeout for reading one piece of a request
+READ_S = 60.0  # timeout for reading one chunk of a request
 # A tenant's policy fits with JSON's escapes. Validation can take a hundred times a body's size.
 MAX_TENANT_BODY_BYTES = 400 * 1024
-HOLDER: web.RequestKey[Holder] = web.RequestKey("holder")  # set if the request has a valid token
+PRINCIPAL: web.RequestKey[Principal] = web.RequestKey(
+    "principal"
+)  # set if the request has a valid token
 CALLER = web.RequestKey("caller", Caller)  # the caller's rights; no handler runs without them
 # The last check of a token, just before the handler runs. It is told whether a barrier succeeded.
 AUTHORIZE: web.RequestKey[Callable[[bool], Awaitable[None]]] = web.RequestKey("authorize")
@@ -66,7 +68,7 @@ _LOG = Log("admin")
 def make_handler(route: Route, barrier: ReadBarrier) -> Handler:
     """Return the aiohttp handler of a route, which lets WgmapErrors pass to ``problems``.
 
-    It is the only way to the route's function, and the only check of rights on any listener.
+    This handler is the only caller of the route's function, and authorises on every listener.
     """
 
     async def handle(request: web.Request) -> web.StreamResponse:
@@ -88,7 +90,10 @@ def make_handler(route: Route, barrier: ReadBarrier) -> Handler:
 
 
 async def _pass_barrier(route: Route, barrier: ReadBarrier, caller: Caller) -> bool:
-    """Return whether a quorum has just confirmed the state. Raises UnavailableError."""
+    """Run the read barrier that a route asks for; return whether a quorum confirmed the state.
+
+    Raises UnavailableError if the route requires that confirmation, and there is none.
+    """
     kind = route.barrier or (Barrier.OPTIONAL if route.method == "GET" else Barrier.REQUIRED)
     if kind in (Barrier.REQUIRED, Barrier.RECOVERY):
         await barrier.require(caller, during_restore=kind is Barrier.RECOVERY)
@@ -106,7 +111,7 @@ def _check_rights(route: Route, request: web.Request) -> None:
     if request.app[LOG_LIMIT].allows(caller.tenant, now()):
         _LOG.warning("refused", caller=_caller_name(request), method=route.method, path=route.path)
     if not route.is_for_tenants:
-        caller.forbid_tenant(f"{route.method} {route.path}")
+        caller.forbid_tenant("do this")
     if caller.role is route.role is Role.GATEWAY:
         raise ForbiddenError("this token is for another gateway or seat; see wgmap token list")
     raise ForbiddenError(
@@ -118,9 +123,9 @@ def _has_role(route: Route, request: web.Request) -> bool:
     role = request[CALLER].role
     if route.role is not Role.GATEWAY or role is Role.ADMIN:
         return role >= route.role
-    holder = request.get(HOLDER)
+    principal = request.get(PRINCIPAL)
     place = request.match_info["gateway"], request.match_info["seat"]
-    return isinstance(holder, Token) and (holder.gateway, str(holder.seat)) == place
+    return isinstance(principal, Token) and (principal.gateway, str(principal.seat)) == place
 
 
 def _url_arguments(route: Route, request: web.Request) -> dict[str, Any]:
@@ -143,8 +148,8 @@ async def _special_arguments(route: Route, request: web.Request) -> dict[str, An
     arguments: dict[str, Any] = {}
     if "caller" in route.hints:
         arguments["caller"] = request[CALLER]
-    if "pieces" in route.hints:
-        arguments["pieces"] = _stream_body(request)
+    if "chunks" in route.hints:
+        arguments["chunks"] = _stream_body(request)
     if "revision" in route.hints:
         arguments["revision"] = _parse_if_match(request.headers.get("If-Match", "*"))
     if "last_event_id" in route.hints:
@@ -167,15 +172,15 @@ def _body_limit(route: Route, caller: Caller) -> int:
 
 
 def _origin(request: web.Request) -> Origin:
-    holder = request.get(HOLDER)
+    principal = request.get(PRINCIPAL)
     return Origin(
         server=request.app[SERVER],
         operator=_caller_name(request),
         wall=request.app[TIME].isoformat(),
         address=request.remote or "",
         author=Author.TENANT if request[CALLER].is_tenant else Author.OPERATOR,
-        token=holder.id if isinstance(holder, Token) else None,
-        person=holder.id if isinstance(holder, Person) else None,
+        token=principal.id if isinstance(principal, Token) else None,
+        person=principal.id if isinstance(principal, Person) else None,
         role=request[CALLER].role,
     )
 
@@ -185,8 +190,8 @@ def _caller_name(request: web.Request) -> str:
 
     The name is for the audit trail and grants nothing. It is empty if the client has hung up.
     """
-    if HOLDER in request:
-        return request[HOLDER].operator
+    if PRINCIPAL in request:
+        return request[PRINCIPAL].operator
     connection = request.get_extra_info("socket")
     if connection is None:
         return ""
@@ -204,17 +209,17 @@ def _parse_if_match(header: str) -> int | None:
     return int(match[1]) if match[1] else None
 
 
-async def _stream_body(request: web.Request) -> Pieces:
+async def _stream_body(request: web.Request) -> Chunks:
     """Yield the body as it arrives; raises UnavailableError if it breaks off or stalls."""
     while True:
         try:
             async with asyncio.timeout(READ_S):
-                piece = await request.content.read(READ_BYTES)
+                chunk = await request.content.read(READ_BYTES)
         except (TimeoutError, ConnectionError, web.RequestPayloadError) as error:
             raise UnavailableError("the body stopped before its end") from error
-        if not piece:
+        if not chunk:
             return
-        yield piece
+        yield chunk
 
 
 async def _respond(
@@ -225,9 +230,9 @@ async def _respond(
     if isinstance(result, AsyncGenerator):
         return await _stream_response(request, route.media, result, headers)
     if isinstance(result, Page):
-        pieces = _encode_array(iter(result.rows))
+        chunks = _encode_array(iter(result.rows))
         headers |= _page_headers(request, result)
-        return await _stream_response(request, route.media, pieces, headers)
+        return await _stream_response(request, route.media, chunks, headers)
     if isinstance(result, Polled):
         headers["ETag"] = f'"{sha256(result.data).hexdigest()}"'
         if headers["ETag"] in request.headers.get("If-None-Match", ""):
@@ -239,49 +244,49 @@ async def _respond(
     return web.json_response(result, headers=headers, status=status)
 
 
-async def _encode_array(rows: Iterator[object]) -> Pieces:
-    """Encode a JSON array piece by piece, because it may have a hundred thousand rows."""
+async def _encode_array(rows: Iterator[object]) -> Chunks:
+    """Encode a JSON array chunk by chunk, because it may have a hundred thousand rows."""
     separator = "["
-    while batch := list(_encode_piece(rows)):
+    while batch := list(_encode_chunk(rows)):
         yield (separator + ", ".join(batch)).encode()
         separator = ", "
     yield b"[]" if separator == "[" else b"]"
 
 
-def _encode_piece(rows: Iterator[object]) -> Iterator[str]:
+def _encode_chunk(rows: Iterator[object]) -> Iterator[str]:
     size = 0
-    for text in map(json.dumps, islice(rows, ROWS_PER_PIECE)):
+    for text in map(json.dumps, islice(rows, ROWS_PER_CHUNK)):
         yield text
         size += len(text)
-        if size >= PIECE_BYTES:
+        if size >= CHUNK_BYTES:
             return
 
 
 async def _stream_response(
-    request: web.Request, media: str, pieces: Pieces, headers: dict[str, str]
+    request: web.Request, media: str, chunks: Chunks, headers: dict[str, str]
 ) -> web.StreamResponse:
-    """Send pieces as fast as the client reads, and yield to the event loop between them."""
+    """Send chunks as fast as the client reads, and yield to the event loop between them."""
     response = web.StreamResponse(headers=headers)
     response.content_type = media
     response.headers["X-Accel-Buffering"] = "no"  # Otherwise nginx holds events back.
-    async with aclosing(pieces):
-        # The headers wait for the first piece, so that an early error still gets its status.
-        piece = await anext(pieces, None)
+    async with aclosing(chunks):
+        # The headers wait for the first chunk, so that an early error still gets its status.
+        chunk = await anext(chunks, None)
         try:
             await response.prepare(request)
         except ConnectionError:  # The client has hung up.
             return response
-        while piece is not None:
+        while chunk is not None:
             try:
                 async with asyncio.timeout(WRITE_S):
-                    await response.write(piece)
+                    await response.write(chunk)
             except (TimeoutError, ConnectionError):
                 if request.transport is not None:
                     # A normal close would make the truncated response look complete.
                     request.transport.abort()
                 break
             await asyncio.sleep(0)
-            piece = await anext(pieces, None)
+            chunk = await anext(chunks, None)
     return response
 
 

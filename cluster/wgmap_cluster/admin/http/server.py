@@ -30,19 +30,22 @@ from wgmap_cluster.admin.oidc.discovery import MAX_ID_TOKEN_BYTES
 from wgmap_cluster.admin.oidc.provider import Provider
 from wgmap_cluster.admin.ports import Port
 from wgmap_cluster.admin.tokens import ROLE_HEADER, ROLES
-from wgmap_cluster.certificates import Certificate
 from wgmap_cluster.config import AdminSection
+from wgmap_cluster.listeners.certificates import Certificate
 
 SHUTDOWN_S = 3.0
 KEEPALIVE_S = 15.0  # of a connection without requests
 MAX_HEADER_BYTES = len("Authorization: Bearer \r\n") + MAX_ID_TOKEN_BYTES  # of one header
 LOGGED_LINES = (0.1, 100)  # per second and burst
-_HTTP_ERRORS = RateLimiter(0.1, 10)  # in the journal; strangers can cause errors inside aiohttp
+_HTTP_ERRORS = RateLimiter(0.1, 10)  # log lines; any client can cause errors inside aiohttp
 _LOG = Log("admin")
 
 
 def _is_server_fault(record: logging.LogRecord) -> bool:
-    """Keep malformed requests out of the log: anybody can send them, and they may quote a token."""
+    """Filter log records: return False for an error that a malformed HTTP request has caused.
+
+    Anybody can send such requests, and their errors may quote a token.
+    """
     error = record.exc_info[1] if record.exc_info else None
     return not isinstance(error, HttpProcessingError | web.RequestPayloadError)
 
@@ -56,9 +59,9 @@ class AdminServer:
     """Serves the admin API on its listeners, and runs the API's background tasks."""
 
     def __init__(self, api: AdminApi, path: Path, tcp: AdminSection | None = None) -> None:
-        """``path`` is the unix socket. ``tcp`` may configure a TLS listener as well.
+        """Prepare to serve the API on the unix socket ``path``, and over TLS if ``tcp`` says so.
 
-        Its port is bound here, so ``start`` needs no capability. Raises ConfigError.
+        The TCP port is bound here, so ``start`` needs no capability. Raises ConfigError.
         """
         self._api = api
         self._routes = api.routes()

@@ -28,9 +28,9 @@ def is_requested(request: web.Request) -> bool:
 
 
 async def send(request: web.Request, origins: Iterable[str] = ()) -> web.Response:
-    """Send a file in one piece: a connection without a token may be closed at any moment.
+    """Send a file in one write: an unauthenticated connection may be closed at any moment.
 
-    ``origins`` are the only others to which the page may send requests, to sign in and out.
+    ``origins`` are the only other origins to which the page may send requests, to sign in and out.
     """
     path = FILES[request.path]
     headers = HEADERS | {"Content-Security-Policy": " ".join((POLICY, *origins))}

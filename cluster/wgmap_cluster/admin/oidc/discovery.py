@@ -1,4 +1,4 @@
-"""The addresses of a provider (OpenID Connect Discovery 1.0). No I/O, and no slow imports."""
+"""The endpoint URLs of an identity provider (OIDC Discovery 1.0). No I/O, and no slow imports."""
 
 import json
 import re
@@ -13,7 +13,7 @@ _HTTPS_URL = re.compile(r"https://[A-Za-z0-9.:\[\]_-]+(/[!-~]*)?")
 
 
 class Endpoints(NamedTuple):
-    """The URLs of a provider, under the names of its document."""
+    """The URLs of an OpenID Connect provider, named as in its discovery document."""
 
     jwks_uri: str
     authorization_endpoint: str
@@ -28,7 +28,7 @@ def document_url(issuer: str) -> str:
 
 
 def parse_object(body: bytes) -> dict[str, Any]:
-    """Decode an answer of a provider; raises ValueError."""
+    """Decode the JSON object in an identity provider's response; raises ValueError."""
     with suppress(RecursionError, ValueError):
         if isinstance(document := json.loads(body), dict):
             return document
@@ -36,7 +36,7 @@ def parse_object(body: bytes) -> dict[str, Any]:
 
 
 def parse(document: dict[str, object], issuer: str) -> Endpoints:
-    """Check a discovery document; raises ValueError."""
+    """Check a provider's discovery document, and return its endpoint URLs; raises ValueError."""
     if document.get("issuer") != issuer:
         raise ValueError(f"it calls itself {document.get('issuer')!r:.200}; see admin.oidc.issuer")
     urls = {}

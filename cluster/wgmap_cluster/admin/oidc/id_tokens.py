@@ -17,7 +17,7 @@ from wgmap_cluster.state.state import State
 
 ALGORITHMS = ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "EdDSA")
 MAX_SKEW_S = 60  # by which the provider's clock may be ahead
-MAX_LIFETIME_S = 86_400  # No ID token can be revoked, so none counts for longer.
+MAX_LIFETIME_S = 86_400  # No ID token can be revoked, so none is accepted for longer.
 Keys: TypeAlias = Mapping[str | None, jwt.PyJWK]  # by their IDs
 Claims: TypeAlias = Mapping[str, Any]
 
@@ -48,7 +48,10 @@ def parse_keys(document: Mapping[str, Any]) -> Keys:
 
 
 def verify(text: str, keys: Keys, config: OidcSection, state: State, unix_time: float) -> Person:
-    """Return the person of a token, which may have expired. Raises TokenError."""
+    """Verify an ID token, and return the signed-in person with role and tenant. Raises TokenError.
+
+    An expired token is not refused here: the caller must check the result's expiry.
+    """
     claims = _signed_claims(text, keys, config)
     audiences = claims["aud"] if isinstance(claims["aud"], list) else [claims["aud"]]
     recipients = [claims["azp"]] if "azp" in claims else audiences
@@ -127,14 +130,17 @@ def _expiry(claims: Claims, unix_time: float) -> int:
 
 
 def _claim(claims: Claims, name: str) -> object:
-    """Return a claim, or None. Many providers let anybody type in any email address."""
+    """Return a claim of an ID token, or None if it is absent or is an unverified email address.
+
+    Many providers let anybody type in any email address.
+    """
     if name == "email" and claims.get("email_verified") is not True:
         return None
     return claims.get(name)
 
 
 def _describe_absence(claims: Claims, name: str) -> str:
-    """Return why a claim is of no use, as the predicate of a sentence about the ID token."""
+    """Return why a claim is unusable, as the predicate of a sentence about the ID token."""
     if name == "email" and claims.get(name):
         return "has no verified email (its claim email_verified is not true)"
     return f"lacks the claim {name}"
@@ -157,7 +163,7 @@ def _name(claims: Claims, claim: str) -> str:
 
 
 def _find_rule(name: str, claims: Claims, rules: Sequence[OidcRole]) -> OidcRole:
-    """Return the first entry that matches the person ``name``. Raises TokenError."""
+    """Return the first entry of ``admin.oidc.roles`` that fits the claims. Raises TokenError."""
     for rule in rules:
         if _matches(rule, claims):
             return rule

@@ -1,7 +1,7 @@
-"""Keeps a copy of the provider's addresses and public keys.
+"""Caches the OpenID Connect provider's endpoint URLs and signing keys (JWKS).
 
 A request with a known key or an API token never waits for the provider. Other requests can cause a
-fetch, but all of them together only at the rate FETCHES.
+fetch, within the global rate limit FETCHES.
 """
 
 import asyncio
@@ -18,7 +18,7 @@ from wgmap.limits.token_bucket import RateLimiter
 from wgmap_cluster.admin.oidc import discovery, id_tokens
 from wgmap_cluster.config import OidcSection
 
-REFRESH_S = 300.0  # A key that the provider withdraws counts for this long.
+REFRESH_S = 300.0  # A key that the provider withdraws stays valid for this long.
 MAX_KEY_AGE_S = 86_400.0  # Otherwise a thief of a key could keep it valid by blocking the provider.
 FETCHES = (0.1, 2)  # per second and burst
 FETCH_TIMEOUT_S = 4.0  # for both documents
@@ -26,7 +26,7 @@ _LOG = Log("admin.oidc")
 
 
 class Provider:
-    """A server's knowledge of the OpenID Connect provider."""
+    """A server's cache of the OpenID Connect provider's endpoints and signing keys."""
 
     def __init__(self, config: OidcSection) -> None:
         self.config = config
@@ -71,7 +71,7 @@ class Provider:
             await asyncio.sleep(REFRESH_S)
 
     async def refresh(self) -> None:
-        """Fetch the keys, unless that was just done. Raises UnavailableError if it has failed."""
+        """Fetch the keys, unless rate-limited. Raises UnavailableError if the last fetch failed."""
         await self._fetch_if_allowed()
         if self._has_failed:
             raise UnavailableError(
@@ -111,8 +111,8 @@ async def _get(session: aiohttp.ClientSession, url: str) -> dict[str, Any]:
     async with session.get(url, allow_redirects=False) as response:
         if response.status != 200:
             raise ValueError(f"{url} answers with the status {response.status}")
-        async for piece in response.content.iter_any():
-            body += piece
+        async for chunk in response.content.iter_any():
+            body += chunk
             if len(body) > discovery.MAX_DOCUMENT_BYTES:
                 raise ValueError(f"{url} has more than {discovery.MAX_DOCUMENT_BYTES} bytes")
     return discovery.parse_object(bytes(body))

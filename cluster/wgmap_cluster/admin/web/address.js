@@ -1,7 +1,7 @@
-// The page's address, such as #peers?tenant=acme&search=shop&peer=acme/shop-1.
+// The page's URL fragment, such as #peers?tenant=acme&search=shop&peer=acme/shop-1.
 //
-// It is the only record of the view, the chosen tenant, the filters and the open peer. So a reload, the button "back"
-// and a link in a ticket all show the same page.
+// It is the only record of the view, the chosen tenant, the filters and the open peer. So a reload,
+// the back button and a link in a ticket all show the same page.
 
 export function view() {
   return location.hash.slice(1).split("?")[0];
@@ -11,12 +11,12 @@ function parameters() {
   return Object.fromEntries(new URLSearchParams(location.hash.slice(1 + view().length)));
 }
 
-// Return a parameter, or the empty text.
+// Return a parameter, or an empty string.
 export function get(name) {
   return parameters()[name] ?? "";
 }
 
-// Return the address of a view. It keeps the chosen tenant, unless `values` names another one.
+// Return the URL fragment of a view. It keeps the chosen tenant, unless `values` names another one.
 export function link(name, values = {}) {
   const pairs = Object.entries({ tenant: get("tenant"), ...values }).filter(([, value]) => value);
   const query = String(new URLSearchParams(pairs)).replaceAll("%2F", "/");
@@ -27,12 +27,14 @@ export function go(name, values = {}) {
   location.hash = link(name, values);
 }
 
-// Return the present address with these parameters changed. The empty text removes a parameter.
+// Return the current URL fragment with these parameters changed. An empty string removes a
+// parameter.
 export function changed(values) {
   return link(view(), { ...parameters(), ...values });
 }
 
-// Record a change that the page shows already. The view is not drawn again, and the history gets no entry.
+// Update the URL to match what the page already shows. The view is not redrawn, and the browser's
+// history gets no entry.
 export function record(values) {
   history.replaceState(null, "", changed(values));
 }

@@ -39,7 +39,7 @@ export async function exchangeCode() {
   if (response?.ok) keep((await response.json()).token);
 }
 
-async function ask(path, options = {}) {
+async function request(path, options = {}) {
   await renew();
   const headers = { ...options.headers };
   const token = sessionStorage.getItem(TOKEN_KEY);
@@ -55,7 +55,7 @@ async function ask(path, options = {}) {
   }
   if (response.ok) return response;
   const refusal = await problem(response);
-  // The status is 429 and not 401 if strangers at this address have sent many wrong tokens.
+  // The status is 429 and not 401 if unauthenticated clients at this address have sent many wrong tokens.
   const challenge = response.headers.get("WWW-Authenticate");
   if (challenge) {
     refusal.askedForSignIn = true;
@@ -75,14 +75,14 @@ async function problem(response) {
 }
 
 export async function get(path, options) {
-  return (await ask(path, options)).json();
+  return (await request(path, options)).json();
 }
 
-// Make a change. With a revision, the server refuses it (412) unless that is still the current one.
+// Send a write request. A revision goes into If-Match, so a stale one gets 412 Precondition Failed.
 export async function change(method, path, body = {}, revision = null) {
   const headers = { "Content-Type": "application/json" };
   if (revision !== null) headers["If-Match"] = `"${revision}"`;
-  return (await ask(path, { method, headers, body: JSON.stringify(body) })).json();
+  return (await request(path, { method, headers, body: JSON.stringify(body) })).json();
 }
 
 // Return the URL of a peer, or of an action on it. Names are unique only within a tenant.
@@ -96,7 +96,7 @@ export function tenantPath(name) {
 
 // Fetch one page of a list: its rows, the total count (or null), and the URL of the next page (or null).
 export async function page(path, options) {
-  const response = await ask(path, options);
+  const response = await request(path, options);
   const link = /<([^>]+)>; rel="next"/.exec(response.headers.get("Link") ?? "");
   return {
     rows: await response.json(),
@@ -106,7 +106,7 @@ export async function page(path, options) {
 }
 
 async function recent() {
-  const text = await (await ask("/v1/events")).text();
+  const text = await (await request("/v1/events?hide_managed=1")).text();
   return text.split("\n").filter(Boolean);
 }
 
@@ -116,7 +116,7 @@ export async function follow(each, connected) {
   for (;;) {
     const stream = new AbortController();
     try {
-      const reader = (await ask("/v1/events?follow=1", { signal: stream.signal })).body.getReader();
+      const reader = (await request("/v1/events?follow=1&hide_managed=1", { signal: stream.signal })).body.getReader();
       const listed = await recent(); // The stream is open already, so the two overlap and leave no gap.
       connected(listed.map((line) => JSON.parse(line)));
       await lines(reader, (line) => {

@@ -10,7 +10,6 @@ import * as dialogs from "./dialogs.js";
 import { make, update } from "./dom.js";
 import { Fleet } from "./fleet.js";
 import { Invitations } from "./invitations.js";
-import { Mappings } from "./mappings.js";
 import * as panel from "./panel.js";
 import { Peers } from "./peers.js";
 import { AccessRules } from "./policy.js";
@@ -23,19 +22,19 @@ import { Tokens } from "./tokens.js";
 
 const STATUS_MS = 1000;
 const HISTORY_MS = 5000;
-const REFRESH_MS = 5000; // without events
-const MIN_REST_MS = 400; // between two refreshes, because events come in bursts
-const REST_FACTOR = 4; // A page rests this many times as long as its refresh took, to spare a busy server.
+const REFRESH_MS = 5000; // the polling interval when no events arrive
+const MIN_PAUSE_MS = 400; // between two refreshes, because events come in bursts
+const PAUSE_FACTOR = 4; // A page pauses this many times as long as its refresh took, to spare a busy server.
 const MAX_EVENTS = 1000; // events that are kept
-const HOUR_MS = 3_600_000; // of samples
+const HOUR_MS = 3_600_000; // how long chart samples are kept
 
 const main = document.getElementById("view");
 const chip = document.getElementById("health");
 const chooser = document.getElementById("chooser");
 const [chosenInput, suggestions] = tenantInput("tenant", { placeholder: "All tenants", "aria-label": "Tenant", onchange: choose });
-const known = { status: undefined, samples: [], events: [] }; // The status is null while the server does not answer.
+const known = { status: undefined, fleet: null, samples: [], events: [] }; // The status is null while the server does not answer.
 
-// By name, in the order of the navigation. `show` returns a view's elements, `refresh` asks the server again, and
+// By name, in the order of the navigation. `show` returns a view's elements, `refresh` queries the server again, and
 // `draw` shows what is `known`. A view needs only the first. Its `label` replaces its name in the navigation.
 let views = null;
 let wake = () => {}; // ends the wait for the next refresh
@@ -51,17 +50,21 @@ function makeViews() {
     rules: new AccessRules(),
     audit: new Audit(),
     tokens: session.isAdmin() && new Tokens(),
-    mappings: isStaff && new Mappings(panel.open),
     contacts: isStaff && new Contacts(panel.open),
-    cluster: isStaff && { show: () => [], draw: () => update(main, clusterParts()) },
+    cluster: isStaff && { show: showCluster, refresh: fetchFleet, draw: () => update(main, clusterParts()) },
   };
   return Object.fromEntries(Object.entries(all).filter(([, view]) => view));
+}
+
+function showCluster() {
+  fetchFleet().then(draw);
+  return [];
 }
 
 function clusterParts() {
   if (known.status === undefined) return [];
   return [
-    ...cluster.show(known.status),
+    ...cluster.show(known.status, known.fleet?.by_status),
     make("h2", {}, "Failures and changes"),
     timeline.show(known.events.filter((event) => event.tenant === null), 6),
     make("h2", {}, "This server, the last hour"),
@@ -99,7 +102,8 @@ function draw() {
   if (known.status !== undefined) {
     const [kind, word] = cluster.health(known.status);
     chip.className = `chip ${kind}`;
-    if (chip.textContent !== word) chip.textContent = word; // A screen reader announces each assignment.
+    // A screen reader announces every write, even of the same text.
+    if (chip.textContent !== word) chip.textContent = word;
   }
   chooser.hidden = session.isTenant() || !(session.seesSeveral || session.chosen());
   views[viewName()].draw?.();
@@ -126,7 +130,7 @@ async function keepRefreshing() {
     const woken = new Promise((resolve) => (wake = resolve));
     const start = performance.now();
     if (!document.hidden) await refresh();
-    await pause(Math.max(MIN_REST_MS, Math.min(REFRESH_MS, REST_FACTOR * (performance.now() - start))));
+    await pause(Math.max(MIN_PAUSE_MS, Math.min(REFRESH_MS, PAUSE_FACTOR * (performance.now() - start))));
     await Promise.race([woken, pause(REFRESH_MS)]);
   }
 }
@@ -138,20 +142,25 @@ async function refresh() {
   draw();
 }
 
-async function keepAsking(ask, everyMs) {
+async function keepPolling(poll, everyMs) {
   for (;;) {
-    await ask();
+    await poll();
     draw();
     await pause(everyMs);
   }
 }
 
-async function askStatus() {
+async function fetchStatus() {
   known.status = await api.get("/v1/status").catch(() => null);
 }
 
+// The number of peers in /v1/status includes those of shared gateways, so it would disagree with the other pages.
+async function fetchFleet() {
+  known.fleet = await api.get("/v1/fleet").catch(() => null);
+}
+
 // Fetch only new samples. If their numbers have gone back, the host has rebooted, and the old ones are dropped.
-async function askHistory() {
+async function fetchHistory() {
   const last = known.samples.at(-1);
   const more = await api.get(`/v1/history${last ? `?after=${last.number}` : ""}`).catch(() => []);
   if (!more.length) return;
@@ -181,10 +190,10 @@ function help() {
     ["Enter", "open a row"],
     ["Esc", "close"],
     ["t", "light or dark"],
-    ["?", "this"],
+    ["?", "this help"],
   ];
   const rows = keys.flatMap(([key, what]) => [make("dt", {}, make("kbd", {}, key)), make("dd", {}, what)]);
-  dialogs.tell("Keys", make("dl", { class: "facts" }, rows));
+  dialogs.tell("Keyboard shortcuts", make("dl", { class: "facts" }, rows));
 }
 
 function pressed(event) {
@@ -214,7 +223,7 @@ function theme() {
 
 // ------------------------------------------------------------------------------------- start
 
-// Nothing else is asked for until the caller's rights are known.
+// Nothing else is requested until the caller's rights are known.
 async function startSession() {
   for (;;) {
     try {
@@ -256,9 +265,9 @@ document.addEventListener("keydown", pressed);
 document.addEventListener("visibilitychange", changed);
 window.addEventListener("hashchange", onNavigation);
 render();
-pause(MIN_REST_MS).then(keepRefreshing);
+pause(MIN_PAUSE_MS).then(keepRefreshing);
 api.follow(onEvent, onConnection);
 if (!session.isTenant()) {
-  keepAsking(askStatus, STATUS_MS);
-  keepAsking(askHistory, HISTORY_MS);
+  keepPolling(fetchStatus, STATUS_MS);
+  keepPolling(fetchHistory, HISTORY_MS);
 }

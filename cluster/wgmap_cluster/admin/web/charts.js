@@ -30,15 +30,16 @@ export function show(samples) {
   return make("div", { class: "charts" }, CHARTS.map((chart) => figure(chart, drawn)));
 }
 
-// Reduce each run of samples to one point: the worst latency and the mean rate, or null without data.
+// Downsample each bucket of samples to one point: the worst latency and the mean rate, or null
+// without data.
 function thinned(samples) {
   const run = Math.ceil(samples.length / POINTS) || 1;
   const points = [];
   for (let from = 0; from < samples.length; from += run) {
-    const piece = samples.slice(from, from + run);
-    const point = { time: piece[0].time };
-    for (const name of Object.keys(piece[0]).filter((name) => !["time", "number"].includes(name))) {
-      const values = piece.map((sample) => sample[name]).filter((value) => value !== null);
+    const chunk = samples.slice(from, from + run);
+    const point = { time: chunk[0].time };
+    for (const name of Object.keys(chunk[0]).filter((name) => !["time", "number"].includes(name))) {
+      const values = chunk.map((sample) => sample[name]).filter((value) => value !== null);
       const sum = values.reduce((total, value) => total + value, 0);
       point[name] = !values.length ? null : name.endsWith("per_s") ? sum / values.length : Math.max(...values);
     }

@@ -1,6 +1,7 @@
 // The leader, the state of each server, and its position in the log.
 
 import { chip, make, number } from "./dom.js";
+import { peerCount } from "./peer_status.js";
 
 export function health(status) {
   if (!status) return ["bad", "no answer", "This server does not answer. Trying again."];
@@ -8,7 +9,8 @@ export function health(status) {
   return [{ healthy: "good", unavailable: "bad" }[state] ?? "warn", state, `${text}.`];
 }
 
-export function show(status) {
+// `byStatus` has the numbers of peers from /v1/fleet, once they are known.
+export function show(status, byStatus) {
   const [, title, sentence] = health(status);
   const parts = [make("h1", {}, sentence)];
   if (!status) return parts;
@@ -17,9 +19,9 @@ export function show(status) {
     make("p", { class: "soft" }, `Cluster ${id}, ${status.term === null ? "on etcd" : `term ${status.term}`}, ${title}.`),
     ...status.problems.map(({ what, fix }) => make("p", {}, `${what}: ${fix}.`)),
     figures([
-      ["peers", status.peers],
+      ["peers", byStatus && peerCount(byStatus)],
       ["mappings", status.mappings],
-      ["revoked", status.revoked],
+      ["revoked", byStatus?.revoked],
       ["agents connected", reached(status)],
     ]),
     make("h2", {}, "Servers"),

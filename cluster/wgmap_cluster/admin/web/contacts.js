@@ -15,7 +15,7 @@ const LISTED = 100;
 const EVERY_MS = 2000;
 const NEW_S = 15;
 const SIZE = 640;
-const RADIUS = 190; // The rest is for the names.
+const RADIUS = 190; // The margin outside the circle is for the labels.
 
 const STATES = { acknowledged: ["acknowledged", "good"], pending: ["not acknowledged yet", "warn"], timed_out: ["timed out", "bad"] };
 
@@ -88,7 +88,7 @@ export class Contacts {
     } catch (error) {
       this.caption.textContent = error.message;
     }
-    if (asked !== this.asked) return; // another request has gone out meanwhile
+    if (asked !== this.asked) return; // A newer request has superseded this one.
     if (this.picture.isConnected) this.timer = setTimeout(() => this.load(), EVERY_MS);
   }
 

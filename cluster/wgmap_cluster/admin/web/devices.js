@@ -1,6 +1,7 @@
-// The dialogs that add a device, replace its key and show its file.
+// The dialogs that add a device, replace its key and show its WireGuard config.
 //
-// The key pair is made here. Only the public key is sent; the private key leaves the page with the dialog.
+// The key pair is generated in the browser. Only the public key is sent; the private key is
+// discarded when the dialog closes.
 
 import { change, get, peerPath, tenantPath } from "./api.js";
 import { ask, closed, field, outcome, tell, textInput } from "./dialogs.js";
@@ -10,7 +11,8 @@ import { isInSignedTenant, signingAdvice, unlessSigned } from "./signing.js";
 import { encode } from "./uqr.js";
 
 const QUIET_ZONE = 4; // modules around a QR code (ISO/IEC 18004)
-const MAX_QR_BYTES = 2953; // of the largest code, at the lowest level of correction
+// the capacity of the largest QR code, at the lowest error correction level
+const MAX_QR_BYTES = 2953;
 const KEEPALIVE_S = 25;
 const MTU = 1280;
 const WORD = /^[\w.:/+=[\]-]+$/; // an address, prefix, name, key or endpoint
@@ -90,7 +92,7 @@ export function rekey(device, done) {
     verb: "Replace",
     isDangerous: true,
     submit: async () => {
-      // The file is fetched first, so that no request can fail after the key has changed.
+      // The config is fetched first, so that no request can fail after the key has changed.
       const shown = withOwnFile(await get(devicePath(device)));
       const { publicKey, privateKey } = await key.pair();
       await change("PATCH", peerPath(device), { device_key: publicKey });
@@ -111,7 +113,7 @@ function devicePath({ name, tenant }) {
 }
 
 // Return the field for a device's own public key, and a function that returns that key or else a new pair.
-// The new pair is the same in each call, so a request whose answer was lost can simply be repeated.
+// The new pair is the same in each call, so a request whose response was lost can be retried.
 function keyField() {
   const input = textInput("key", { class: "mono", placeholder: "made in this browser" });
   let generated = null;
@@ -133,8 +135,8 @@ async function generateKeyPair() {
   }
 }
 
-// Return a device's name, and its file as device_file.py renders it. The server's own text is not used, because wg-quick
-// would run a line PostUp in it as root.
+// Return a device's name, and its config as device_file.py renders it. The server's own text is not
+// used, because wg-quick would run an injected PostUp line as root.
 function withOwnFile({ name, warnings, file }) {
   const isRouter = file.routes?.length > 0;
   const lines = [
@@ -155,7 +157,7 @@ function withOwnFile({ name, warnings, file }) {
 
 function listOfWords(...values) {
   if (values.every((value) => WORD.test(value))) return values.join(", ");
-  throw new Error("No file is shown, because the server's answer is invalid. Examine the server for a break-in.");
+  throw new Error("No file is shown, because the server's answer is invalid. Check whether the server is compromised.");
 }
 
 function reveal({ name, config, warnings, hints }, privateKey) {

@@ -37,7 +37,7 @@ export function actions(...buttons) {
   return make("div", { class: "actions" }, buttons);
 }
 
-// Show a text with one button, which closes it.
+// Show a message dialog with only a close button.
 export function tell(title, ...parts) {
   show(make("form", { method: "dialog" }, heading(title), parts, actions(make("button", { id: "done" }, "Done"))));
 }
@@ -91,7 +91,7 @@ export function ask({ title, parts, verb, submit, isDangerous = false, confirmat
   let isBusy = false;
 
   function enable() {
-    cancel.disabled = isBusy; // The request cannot be taken back.
+    cancel.disabled = isBusy; // The request cannot be cancelled once it is sent.
     button.disabled = isBusy || (typed !== null && typed.value !== confirmation);
   }
 

@@ -12,7 +12,8 @@ export function make(name, attributes = {}, ...children) {
   return element;
 }
 
-// Give an element these children. It keeps those that look the same, with their focus, selection and listeners.
+// Replace an element's children. Unchanged children are kept, with their focus, selection and
+// listeners.
 export function update(parent, children) {
   children.forEach((child, index) => {
     const old = parent.children[index];
@@ -95,9 +96,22 @@ export function ago(seconds) {
   return seconds === null || seconds === undefined ? "never" : `${duration(seconds)} ago`;
 }
 
-// Format a time as 2026-12-28 09:30:00, which is the Swedish way, in the browser's time zone.
+// Format a time as 2026-12-28 09:30:00, in the browser's time zone. The locale sv-SE has this
+// format.
 export function dateAndTime(time) {
   return time ? new Date(time).toLocaleString("sv-SE") : "–";
+}
+
+const RELATIVE = new Intl.RelativeTimeFormat("en");
+const UNITS_S = [["year", 365 * 86400], ["month", 30 * 86400], ["day", 86400], ["hour", 3600], ["minute", 60]];
+
+// Show a time as "3 hours ago" or "in 30 days", with the exact time as its tooltip.
+// Seconds are left out, because the text would change in every redraw, which closes the tooltip.
+export function relativeTime(time) {
+  const seconds = (Date.parse(time) - Date.now()) / 1000;
+  const [unit, size] = UNITS_S.find(([, length]) => Math.abs(seconds) >= length) ?? [];
+  const text = unit ? RELATIVE.format(Math.round(seconds / size), unit) : "just now";
+  return make("time", { datetime: time, title: dateAndTime(time) }, text);
 }
 
 export function took(seconds) {

@@ -1,25 +1,17 @@
-// The first page: how many peers are online, what needs an operator, and the recent events.
+// The overview page: how many peers are online, what needs an operator, and the recent events.
 
 import * as address from "./address.js";
 import { get } from "./api.js";
 import { outcome } from "./dialogs.js";
 import { counted, make, number, update } from "./dom.js";
 import { inviteButton } from "./invitations.js";
+import { peerCount, STATUS_LABELS } from "./peer_status.js";
 import * as session from "./session.js";
 import { fetchTenant, tenantFacts } from "./tenants.js";
 import * as timeline from "./timeline.js";
 import { fetchUsage, usageFacts } from "./usage.js";
 
 const MAX_EVENTS = 20;
-// The key in /v1/fleet, the label, and the filters of the list that has exactly those peers.
-const FIGURES = [
-  ["online", "online", { kind: "host", online: "true" }],
-  ["offline", "offline", { kind: "host", online: "false" }],
-  ["never_joined", "never joined", { kind: "host", online: "never" }],
-  ["devices", "devices", { kind: "device" }],
-  ["suspended", "suspended", { state: "suspended" }],
-  ["revoked", "revoked", { state: "revoked" }],
-];
 
 export class Fleet {
   constructor() {
@@ -63,9 +55,10 @@ export class Fleet {
       return;
     }
     const [fleet, tenant] = answer;
-    this.headline.textContent = fleet.peers ? `${number(fleet.online)} of ${counted(fleet.peers, "host")} online` : "No hosts yet";
-    const figures = FIGURES.map(([name, label, filters]) =>
-      make("a", { href: address.link("peers", filters), "data-figure": name }, make("b", {}, number(fleet[name])), make("span", { class: "soft" }, label)),
+    const counts = fleet.by_status;
+    this.headline.textContent = peerCount(counts) ? `${number(counts.online)} of ${counted(peerCount(counts), "peer")} online` : "No peers yet";
+    const figures = Object.entries(STATUS_LABELS).map(([status, label]) =>
+      make("a", { href: address.link("peers", { status }), "data-figure": status }, make("b", {}, number(counts[status])), make("span", { class: "soft" }, label)),
     );
     update(this.summary, [make("div", { class: "notices", id: "warnings" }, fleet.warnings.map(warning)), make("div", { class: "figures" }, figures), sum(fleet)]);
     update(this.tenant, tenant ? tenantFacts(tenant) : []);
@@ -73,7 +66,8 @@ export class Fleet {
     if (asked === this.asked) update(this.usage, totals ? usageFacts(totals) : []);
   }
 
-  // Show what the page follows anyway. `trouble` is a sentence about an unhealthy cluster, or null.
+  // Draw the data that app.js polls for all views. `trouble` is a sentence about an unhealthy
+  // cluster, or null.
   draw(trouble, events) {
     update(this.cluster, trouble ? [make("a", { class: "outcome bad", href: "#cluster" }, `Cluster: ${trouble}`)] : []);
     const changes = events.filter((event) => event.tenant !== null && session.includes(event.tenant) && !timeline.ROUTINE.has(event.event));
@@ -81,10 +75,11 @@ export class Fleet {
   }
 }
 
-// Explain the number of peers that the other pages show.
-function sum({ peers: hosts, devices, groups }) {
+// Break the number of peers down by kind.
+function sum({ peers: hosts, devices, by_status: counts }) {
+  const groups = peerCount(counts) - hosts - devices; // The API's `groups` includes those of shared gateways.
   const parts = `${counted(hosts, "host")}, ${counted(devices, "device")} and ${counted(groups, "group")}`;
-  return make("p", { class: "soft", id: "sum" }, `${counted(hosts + devices + groups, "peer")}: ${parts}.`);
+  return make("p", { class: "soft", id: "sum" }, `${counted(peerCount(counts), "peer")}: ${parts}.`);
 }
 
 function warning({ what, fix }) {

@@ -27,9 +27,9 @@ function add() {
       tenant.element,
       make("div", { class: "pair" }, field("Name", name), field("Tags", tags)),
       field("Prefixes", prefixes, "The networks behind its members, or a gateway's pool for devices."),
-      field("Floating address", address, "The member that has this address gets the group's traffic."),
+      field("Floating address", address, "The virtual IP, as in VRRP. The member that has it is active, and gets the group's traffic."),
       field("Gateway's public key", key, "Only for a gateway. Its members get the private key."),
-      make("label", { class: "check" }, exit, "Exit: forward to the Internet"),
+      make("label", { class: "check" }, exit, "Exit node: forward to the Internet"),
     ],
     verb: "Add",
     submit: async () => {

@@ -5,20 +5,20 @@ import { get, peerPath } from "./api.js";
 import { rekey, showFile } from "./devices.js";
 import { outcome } from "./dialogs.js";
 import { facts, make, mono, number, update, words } from "./dom.js";
-import { endpoints } from "./mappings.js";
 import { confirm, edit } from "./peer_changes.js";
-import { CONNECTIONS, lastSeen, presenceChip, stateChip } from "./peers.js";
+import { statusChip } from "./peer_status.js";
+import { CONNECTIONS, lastSeen } from "./peers.js";
 import { rowOf } from "./rows.js";
 import * as session from "./session.js";
 import { isInSignedTenant } from "./signing.js";
 import { fetchDeviceUsage } from "./usage.js";
 
 const panel = document.getElementById("panel");
-let details = null; // the last answer about the peer
-let asked = 0; // the number of requests; only the last one's answer is shown
+let details = null; // the last response about the peer
+let asked = 0; // a request counter; only the latest request's response is shown
 let opener = null; // the element that gets the focus back
 
-// Return the peer that the page's address names, or null.
+// Return the peer that the URL names, or null.
 function shown() {
   const [tenant, name] = address.get("peer").split("/");
   return name ? { name, tenant } : null;
@@ -70,14 +70,14 @@ function top(name) {
 
 function content(peer) {
   const alarms = [peer.refusal && `Its host refuses the settings: ${peer.refusal}`, peer.cloned && `Two hosts use its keys: ${peer.cloned}`];
-  if (peer.state === "active" && peer.asGroup?.members.length && !peer.asGroup.holder) alarms.push("No member holds this group, so it gets no traffic.");
+  if (peer.state === "active" && peer.asGroup?.members.length && !peer.asGroup.holder) alarms.push("This group has no active member, so it gets no traffic.");
   if (peer.signing_problem) alarms.push(`The tenant is signed: ${peer.signing_problem}`);
   const isHost = peer.kind === "host";
   const unusual = [
     ["last seen", lastSeen(peer)],
     ["signed", isInSignedTenant(peer) ? (peer.signed ? "yes" : "no") : null],
     ["group", peer.group],
-    ["exit", peer.exit ? (peer.kind === "device" ? "sends all traffic through its gateway" : "forwards to the Internet") : null],
+    ["exit", peer.exit ? (peer.kind === "device" ? "sends all traffic through its gateway" : "exit node: forwards to the Internet") : null],
     ["offered routes", words(peer.offered_routes ?? [], "mono")],
     ["allowed endpoints", words(peer.allowed_endpoints, "mono")],
     ["suspended by", peer.locked ? "the cluster's operator" : null],
@@ -85,12 +85,13 @@ function content(peer) {
   ];
   return [
     top(peer.name),
-    make("div", { class: "status" }, presenceChip(peer), stateChip(peer)),
+    make("div", { class: "status" }, statusChip(peer), make("span", { class: "soft" }, peer.kind)),
     make("div", { class: "actions" }, buttons(peer)),
     make("div", { class: "notices" }, alarms.filter(Boolean).map((text) => outcome("bad", text))),
     facts([
       ["description", peer.description ? make("bdi", {}, peer.description) : null],
       ["tenant", peer.tenant],
+      ["DNS name", mono(peer.dns_name)],
       ["prefixes", words(peer.prefixes, "mono")],
       ["tags", words(peer.tags, "tag")],
       ...unusual.filter(([, value]) => value !== null),
@@ -117,7 +118,7 @@ function groupFacts({ asGroup: group }) {
     ["port", String(group.port)],
     ["gateway key", mono(group.gateway_key)],
   ];
-  return [["address", mono(group.address)], ["members", words(group.members, "tag")], ["holder", group.holder], ...(group.gateway_key ? gateway : [])];
+  return [["address", mono(group.address)], ["members", words(group.members, "tag")], ["active member", group.holder], ...(group.gateway_key ? gateway : [])];
 }
 
 function deviceFacts(peer) {
@@ -156,6 +157,11 @@ function visit(view) {
 function changed(peer = null) {
   if (peer && shown()) record(peer); // It may have a new name.
   refresh();
+}
+
+function endpoints(mapping) {
+  const texts = mapping.endpoints.map(({ address: ip, port }) => (ip.includes(":") ? `[${ip}]:${port}` : `${ip}:${port}`));
+  return words(texts, "mono");
 }
 
 function mappings(peer) {

@@ -1,4 +1,5 @@
-// The dialogs that change a peer. Each request names the revision that the operator saw.
+// The dialogs that change a peer. Each request sends the revision that the operator saw as
+// If-Match.
 //
 // The texts follow the table in state/life_cycle.py.
 
@@ -19,7 +20,7 @@ const STEPS = {
   resume: {
     verb: "Resume",
     past: "resumed",
-    effects: () => ["Its host takes part again, with the same name and addresses. It needs no new invitation."],
+    effects: () => ["Its host can connect again, with the same name and addresses. It needs no new invitation."],
   },
   revoke: {
     verb: "Revoke",
@@ -27,7 +28,7 @@ const STEPS = {
     isFinal: true,
     effects: () => [
       CUT_OFF,
-      "Its key is barred. This cannot be undone, and is meant for a host that was stolen or broken into.",
+      "Its key is blocked. This cannot be undone, and is meant for a host that was stolen or compromised.",
       "Its name and addresses become free for other hosts. Open invitations for its name are withdrawn.",
     ],
   },
@@ -37,11 +38,11 @@ const STEPS = {
     isFinal: true,
     effects: (peer) =>
       peer.revoked
-        ? ["It disappears from the list of peers. Its key stays barred."]
+        ? ["It disappears from the list of peers. Its key stays blocked."]
         : [
             CUT_OFF,
             "Its settings are lost, and its name and addresses become free for other hosts. Open invitations for its name are withdrawn.",
-            "Its key is not barred: the host can join again with an invitation. If it was stolen, revoke it instead.",
+            "Its key is not blocked: the host can join again with an invitation. If it was stolen, revoke it instead.",
           ],
   },
 };
@@ -51,13 +52,13 @@ const STEPS_OF_KIND = {
   device: {
     suspend: ["Its gateway drops it. It keeps its name, its addresses and its key, and you can resume it."],
     resume: ["It can connect again, with the same file."],
-    revoke: ["Its gateway drops it, and its key is barred. This cannot be undone. Its name and addresses become free."],
+    revoke: ["Its gateway drops it, and its key is blocked. This cannot be undone. Its name and addresses become free."],
     delete: ["Its gateway drops it, and its name and addresses become free. If it was stolen, revoke it instead."],
   },
   group: {
     suspend: ["Its prefixes get no traffic, and its devices cannot connect, until you resume it."],
-    resume: ["A member holds its prefixes again."],
-    revoke: ["It must have neither members nor devices. Its gateway key is barred, and its name and prefixes become free."],
+    resume: ["Its active member gets the traffic for its prefixes again."],
+    revoke: ["It must have neither members nor devices. Its gateway key is blocked, and its name and prefixes become free."],
     delete: ["It must have neither members nor devices. Its name and prefixes become free."],
   },
 };

@@ -1,8 +1,9 @@
-// The access rules of one tenant: its policy as it was written, an editor for it, and the question "why".
+// The ACL of one tenant: its policy text, an editor for it, and the form that tests a connection
+// against it.
 
 import { change, get } from "./api.js";
 import { outcome } from "./dialogs.js";
-import { counted, dateAndTime, make, update } from "./dom.js";
+import { counted, make, relativeTime, update } from "./dom.js";
 import { confirmApply, confirmRemove } from "./policy_changes.js";
 import * as session from "./session.js";
 import { Why } from "./why.js";
@@ -13,7 +14,8 @@ const EXAMPLE = '[rules.database]\nfrom = ["web env=prod"]\nto = ["db env=prod"]
 export class AccessRules {
   constructor() {
     this.label = TITLE;
-    this.pages = new Map(); // by tenant, so that a draft survives a look at other views and tenants
+    // by tenant, so that a draft survives switching to other views and tenants
+    this.pages = new Map();
     this.page = null;
   }
 
@@ -37,9 +39,9 @@ export class AccessRules {
 class PolicyPage {
   constructor(tenant) {
     this.tenant = tenant;
-    this.policy = null; // the last answer of /v1/policy
+    this.policy = null; // the last response of /v1/policy
     this.draftBase = null; // the ETag of the policy from which the draft was made, or null without a draft
-    this.asked = 0; // the number of requests; only the last one's answer is shown
+    this.asked = 0; // a request counter; only the latest request's response is shown
     this.why = new Why(tenant);
     this.notices = make("div", { class: "notices" });
     this.viewer = make("div", { id: "policy", class: "stack" });
@@ -87,8 +89,7 @@ class PolicyPage {
       update(this.viewer, [make("div", { class: "sheet empty" }, "There is no policy, so every peer reaches every other."), this.buttons()]);
       return;
     }
-    const when = make("time", { datetime: time, title: time }, dateAndTime(time));
-    const origin = make("p", { id: "origin", class: "soft" }, `${counted(rules, "rule")}, applied by ${operator} at `, when, ". Everything else is denied.");
+    const origin = make("p", { id: "origin", class: "soft" }, `${counted(rules, "rule")}, applied by ${operator} `, relativeTime(time), ". Everything else is denied.");
     update(this.viewer, [origin, make("pre", { class: "sheet mono", tabindex: 0 }, text), this.buttons()]);
   }
 

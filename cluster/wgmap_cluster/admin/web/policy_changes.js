@@ -1,4 +1,5 @@
-// The dialogs that apply and remove a policy. Each request names the policy that the operator saw.
+// The dialogs that apply and remove a policy. Each request sends the ETag that the operator saw as
+// If-Match.
 
 import { change } from "./api.js";
 import { ask, confirmations, outcome, tell } from "./dialogs.js";
@@ -7,7 +8,8 @@ import * as session from "./session.js";
 
 const MAX_SHOWN = 50; // pairs, and rules of each kind
 
-// Show `diff`, the answer of /v1/policy/diff for `text`, and call `done` once that text is in force.
+// Show `diff`, the response of /v1/policy/diff for `text`, and call `done` once that text is in
+// force.
 // `isOvertaken` says that the policy has changed since the text was copied from it.
 export function confirmApply(text, diff, isOvertaken, done) {
   const overtaken = "Somebody else has changed the policy since you began to edit. Your text replaces theirs.";
@@ -25,7 +27,8 @@ export function confirmApply(text, diff, isOvertaken, done) {
   });
 }
 
-// Ask whether to remove a policy, which is an answer of /v1/policy, and call `done` after the change.
+// Ask whether to remove a policy, which is a response of /v1/policy, and call `done` after the
+// change.
 export function confirmRemove({ tenant, etag }, done) {
   ask({
     title: `Remove the policy of ${tenant}?`,
@@ -47,7 +50,8 @@ function ruleChanges(rules) {
   return facts(kinds.map(([kind, names]) => [`rules ${kind}`, words(names, "tag", MAX_SHOWN)]));
 }
 
-// Return the elements that show the cut pairs and the warnings of a comparison, of policies or of tags.
+// Return the elements that show a policy or tag diff: the peer pairs that lose access, and the
+// warnings.
 export function effects(diff) {
   const warnings = [missingServers(diff.unreachable_servers), ...diff.warnings].filter(Boolean);
   return [...losses(diff), ...warnings.map((warning) => outcome("warn", warning))];

@@ -1,5 +1,5 @@
-// A browser never asks again for a module that it did not get, and the server closes connections
-// that are slow or show no token. Without this the web UI would say "connecting" for ever.
+// A browser never retries a module that failed to load, and the server closes connections
+// that are slow or unauthenticated. Without this the web UI would say "connecting" for ever.
 addEventListener(
   "error",
   (event) => {

@@ -30,7 +30,8 @@ function updateCells(old, row) {
   });
 }
 
-// Go from the search field above the rows into them, and with j, k and arrows from row to row.
+// Move the focus from the search field into the table, and between rows with j, k and the arrow
+// keys.
 export function walked(input, table, body) {
   input.addEventListener("keydown", (event) => {
     if (event.key !== "ArrowDown" && event.key !== "Enter") return;

@@ -1,13 +1,13 @@
-// The caller's rights, the tenants that it sees, and the one that it has chosen.
+// The caller's permissions, the tenants that it sees, and the one that it has chosen.
 //
-// The rights only decide what the page offers and asks for. The server enforces them.
+// The permissions only decide what the page offers and requests. The server enforces them.
 
 import * as address from "./address.js";
 import { get, page } from "./api.js";
 
 export const DEFAULT_TENANT = "default";
 
-export let rights = null; // the answer of /v1/whoami
+export let rights = null; // the response of /v1/whoami
 export let seesSeveral = false; // whether the caller sees more than one tenant
 let isSuspended = false; // whether the caller is limited to a suspended tenant
 
@@ -15,7 +15,7 @@ export async function start() {
   rights = await get("/v1/whoami");
 }
 
-// Ask again about the caller's tenants. After a failure the last answer stays.
+// Reload the caller's tenants. After a failure the last response stays.
 export async function refresh() {
   const answer = await page("/v1/tenants?limit=1").catch(() => null);
   if (!answer) return;

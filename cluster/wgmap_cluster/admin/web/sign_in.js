@@ -1,6 +1,7 @@
 // Signing in and out: with an API token, or at the company's OpenID Connect provider by the code flow with PKCE (RFC 7636).
 //
-// The page gets the ID token from the provider itself, and shows it to the server like an API token. Only this tab stores it.
+// The page gets the ID token from the provider itself, and sends it to the server as a bearer
+// token. Only this tab stores it.
 
 import * as api from "./api.js";
 import * as dialogs from "./dialogs.js";
@@ -18,9 +19,10 @@ const PAGE = location.origin + location.pathname; // the redirect URI
 
 let asking = null;
 let renewing = null;
-let failure = null; // the reason why the return from the provider has failed
+let failure = null; // the error of the redirect back from the provider
 
-// Complete a sign-in from which the tab returns, and handle refused tokens from now on. `hasData` tells whether the page shows any.
+// Complete a sign-in after the redirect from the provider, and handle refused tokens from now on.
+// `hasData` tells whether the page shows any.
 export async function start(hasData) {
   api.onSignIn((needsLink, refusal) => (asking ??= ask(needsLink, refusal, hasData).then(() => (asking = null))));
   api.beforeRequests(() => (renewing ??= renewIfDue().finally(() => (renewing = null))));
@@ -38,7 +40,8 @@ async function signOut() {
   location.reload();
 }
 
-// End the refresh token (RFC 7009), because duplicates of the tab and the browser's files have copies of it.
+// Revoke the refresh token (RFC 7009), because duplicates of the tab and the browser's files have
+// copies of it.
 async function revoke({ settings, token }) {
   if (!token || !settings.revocation_endpoint) return;
   const body = new URLSearchParams({ client_id: settings.client_id, token });

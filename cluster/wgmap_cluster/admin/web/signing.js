@@ -1,4 +1,5 @@
-// The advice of forms in a signed tenant. A server delivers this page, so the signing key must never come near it.
+// The CLI hints that replace forms in a signed tenant. A map server serves this page, so it must
+// never handle the signing key.
 
 import { get, tenantPath } from "./api.js";
 import { outcome, tell } from "./dialogs.js";

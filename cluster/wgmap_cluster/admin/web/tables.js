@@ -8,7 +8,7 @@ import * as session from "./session.js";
 
 const PAGE_SIZE = 60;
 const MAX_PAGE_SIZE = 1000; // of the API
-const WAIT_MS = 200; // after the last key, before the server is asked
+const WAIT_MS = 200; // the debounce delay between the last keystroke and the query
 
 // A column is [heading, function from a row to its cell, optional class]. A tenant needs no column of tenants.
 export function tenantColumn(tenantOf = (row) => row.tenant) {
@@ -29,7 +29,8 @@ export function tableRow(columns, row, key, open = null) {
 // The base of the lists. A subclass has `key(row)`, and `path(limit)` or its own `fetchRows`.
 export class List {
   // `noun` names one row. `open` is called with a chosen row, as it was when it first appeared.
-  // `filters` has the controls beside the search field, by the names of their parameters in the address.
+  // `filters` has the controls beside the search field, by the names of their parameters in the
+  // URL.
   constructor({ title, noun, hint, columns, filters = {}, open = null }) {
     this.title = title;
     this.noun = noun;
@@ -110,7 +111,8 @@ export class List {
   }
 
   async more() {
-    if (!this.next || this.request) return; // `summarize` watches the foot again after that request.
+    // `summarize` observes the footer again after that request.
+    if (!this.next || this.request) return;
     const loaded = await this.ask((signal) => page(this.next, { signal }));
     if (!loaded) return;
     this.body.append(...loaded.rows.map((row) => this.row(row)));
@@ -126,7 +128,7 @@ export class List {
     this.request = null;
     if (!(answer instanceof Error)) return answer;
     this.next = null;
-    this.body.replaceChildren(); // The old rows would pass for the answer.
+    this.body.replaceChildren(); // The old rows would be mistaken for the response.
     this.count.replaceChildren();
     this.foot.replaceChildren(make("div", { class: "empty" }, answer.message));
     return null;

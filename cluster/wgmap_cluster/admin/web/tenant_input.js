@@ -6,7 +6,7 @@ import { make, options, update } from "./dom.js";
 import * as session from "./session.js";
 
 const MAX_SUGGESTIONS = 20;
-const WAIT_MS = 200; // after the last key, before the server is asked
+const WAIT_MS = 200; // the debounce delay between the last keystroke and the query
 
 // Return the input element, and the list of suggestions that must be put beside it.
 export function tenantInput(id, attributes) {

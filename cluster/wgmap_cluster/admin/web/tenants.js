@@ -1,4 +1,4 @@
-// The list of tenants, the facts of one, and the dialogs that add and change one.
+// The list of tenants, the details of one, and the dialogs that add and change one.
 
 import * as address from "./address.js";
 import { change, get, tenantPath } from "./api.js";
@@ -9,7 +9,7 @@ import { signingAdvice } from "./signing.js";
 import { List } from "./tables.js";
 
 const STATES = [["", "any state"], ["active", "active"], ["suspended", "suspended"], ["deleting", "deleting"]];
-const ORDERS = [["", "by name"], ["offline", "most offline"], ["peers", "most peers"], ["pool_free", "fewest addresses"]];
+const ORDERS = [["", "by name"], ["offline_peers", "most offline"], ["peers", "most peers"], ["pool_free", "fewest addresses"]];
 
 export class Tenants extends List {
   constructor() {
@@ -17,8 +17,8 @@ export class Tenants extends List {
       ["Tenant", (row) => described(row.name, row.description), "name"],
       ["State", state, "bare"],
       ["Peers", peers, "short"],
-      ["Hosts online", (row) => number(row.online), "short"],
-      ["Hosts offline", (row) => (row.offline ? chip(number(row.offline), "bad") : "0"), "short"],
+      ["Online", (row) => number(row.by_status.online), "short"],
+      ["Offline", ({ by_status: { offline } }) => (offline ? chip(number(offline), "bad") : "0"), "short"],
       ["Free addresses", freeAddresses, "line"],
     ];
     const filters = {
@@ -49,7 +49,7 @@ export function fetchTenant(name) {
   return get(tenantPath(name));
 }
 
-// Return the elements that describe a tenant on its first page.
+// Return the elements that describe a tenant on its overview page.
 export function tenantFacts(row) {
   const pairs = [
     ["description", row.description ? make("bdi", {}, row.description) : null],
@@ -58,7 +58,7 @@ export function tenantFacts(row) {
     ["overlay", words(row.overlay, "mono")],
     ["pool", words(row.pool.length ? row.pool : row.overlay, "mono")],
     ["free addresses", freeAddresses(row)],
-    ["domain", row.domain ?? "wgmap"],
+    ["DNS domain", row.domain ?? "wgmap"],
   ];
   if (row.signed) pairs.push(["signed", row.unsigned_peers ? `yes, but not ${number(row.unsigned_peers)} of its peers` : "yes"]);
   const notice = outcome("warn", "The cluster's operator has suspended this tenant. Its peers reach nobody, and its tokens can only read.");
@@ -92,7 +92,7 @@ function settingsFields(row = {}) {
   const pool = textInput("pool", { value: row.pool?.join(" "), placeholder: "the whole overlay" });
   const limit = make("input", { id: "max-peers", type: "number", min: 1, value: row.max_peers, placeholder: "the default" });
   return {
-    parts: [field("Description", description, "The tenant can read it too."), make("div", { class: "pair" }, field("Pool of addresses", pool), field("Limit of peers", limit))],
+    parts: [field("Description", description, "The tenant can read it too."), make("div", { class: "pair" }, field("Address pool", pool), field("Peer quota", limit))],
     values: () => ({ description: description.value.trim(), pool: splitWords(pool.value), max_peers: Number(limit.value) }),
   };
 }
@@ -102,7 +102,7 @@ function add() {
   const settings = settingsFields();
   ask({
     title: "Add a tenant",
-    parts: [field("Name", name, "Small letters, digits and hyphens."), ...settings.parts],
+    parts: [field("Name", name, "Lower-case letters, digits and hyphens."), ...settings.parts],
     verb: "Add",
     submit: async () => {
       const added = await change("POST", "/v1/tenants", { name: name.value.trim(), ...settings.values() });
@@ -129,7 +129,7 @@ function edit(row) {
 
 function suspendOrResume(row) {
   const verb = row.suspended ? "Resume" : "Suspend";
-  const effect = row.suspended ? "Its peers take part again, except those that are suspended themselves." : "All of its peers are cut off, and its tokens can only read, until you resume it.";
+  const effect = row.suspended ? "Its peers can connect again, except those that are suspended themselves." : "All of its peers are cut off, and its tokens can only read, until you resume it.";
   ask({
     title: `${verb} ${row.name}?`,
     parts: [make("p", { class: "soft" }, effect)],

@@ -1,9 +1,9 @@
 // The timeline of events, newest first.
 
-import { dateAndTime, make, number } from "./dom.js";
+import { make, number, relativeTime } from "./dom.js";
 import * as session from "./session.js";
 
-const MAX_RUN = 4; // events of one kind in a row that get a line each
+const MAX_RUN = 4; // the most consecutive events of one kind that get a line each
 const KINDS = {
   "leader elected": "good",
   reachable: "good",
@@ -42,14 +42,20 @@ function runs(events) {
   return found.flatMap((run) => (run.length > MAX_RUN ? { ...run.at(-1), detail: `and at least ${number(run.length - 1)} more` } : run));
 }
 
+function detail(event) {
+  const seen = event.event === "offline" && /^last seen (\S+)$/.exec(event.detail);
+  if (seen) return [" last seen ", relativeTime(seen[1])];
+  return event.detail ? ` ${event.detail}` : "";
+}
+
 function item(event) {
   const isAmbiguous = event.tenant !== null && session.chosen() === null && session.seesSeveral;
   return make(
     "li",
     { class: KINDS[event.event] ?? "", "data-event": event.event },
-    make("time", { datetime: event.time }, dateAndTime(event.time)),
+    relativeTime(event.time),
     make("span", { class: "what" }, event.event),
-    make("span", { class: "detail" }, make("b", {}, event.subject), event.detail ? ` ${event.detail}` : ""),
+    make("span", { class: "detail" }, make("b", {}, event.subject), detail(event)),
     isAmbiguous ? make("span", { class: "soft tenant" }, event.tenant) : null,
   );
 }

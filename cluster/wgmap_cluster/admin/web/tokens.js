@@ -2,13 +2,13 @@
 
 import { change, get } from "./api.js";
 import { ask, confirmations, field, outcome, secretText, tell, textInput } from "./dialogs.js";
-import { chip, dateAndTime, make, select } from "./dom.js";
+import { chip, make, relativeTime, select } from "./dom.js";
 import * as session from "./session.js";
 import { List } from "./tables.js";
 import { tenantInput } from "./tenant_input.js";
 
 const DAY_S = 86400;
-const VALIDITIES = [[30 * DAY_S, "30 days"], [365 * DAY_S, "1 year"], ["", "ever"]];
+const VALIDITIES = [[30 * DAY_S, "30 days"], [365 * DAY_S, "1 year"], ["", "no expiry"]];
 const ROLES = ["read", "operate", "admin"].map((role) => [role, role]);
 
 export class Tokens extends List {
@@ -40,14 +40,15 @@ export class Tokens extends List {
 
 function expiry(row) {
   if (row.expired) return chip("expired", "warn");
-  return row.expires ? dateAndTime(row.expires) : "never";
+  return row.expires ? relativeTime(row.expires) : "never";
 }
 
 function create() {
   const name = textInput("name", { required: true });
   const role = select({ id: "role" }, ROLES);
   const validity = select({ id: "valid" }, VALIDITIES);
-  // A forgotten field must not give a customer the whole cluster, so that takes a tick.
+  // A forgotten field must not give a customer the whole cluster, so a cluster-wide token needs a
+  // ticked checkbox.
   const [tenant, suggestions] = tenantInput("into", { required: true, value: session.chosen() });
   const everywhere = make("input", { id: "everywhere", type: "checkbox", onchange: () => (tenant.disabled = everywhere.checked) });
   ask({

@@ -9,7 +9,7 @@ export class Why {
   constructor(tenant) {
     this.tenant = tenant;
     this.question = null; // the query of the last request
-    this.asked = 0; // the number of requests; only the last one's answer is shown
+    this.asked = 0; // a request counter; only the latest request's response is shown
     this.answer = make("div", { id: "verdict", class: "stack", role: "status" });
     const end = { required: true, maxlength: 63, placeholder: "name or address" };
     const source = textInput("source", end);
@@ -32,7 +32,7 @@ export class Why {
     this.element = make("section", {}, make("h2", {}, "Why is it allowed or denied?"), form);
   }
 
-  // Show and ask the question that the page's address has, if any.
+  // Fill in and send the query from the URL, if it has one.
   show() {
     for (const [name, input] of Object.entries(this.inputs)) input.value = address.get(name);
     const question = { tenant: this.tenant, source: address.get("source"), destination: address.get("destination"), service: serviceName(address.get("service")) };
@@ -40,7 +40,7 @@ export class Why {
     this.askAgain();
   }
 
-  // Replace the answer to the last question, if there was one.
+  // Repeat the last query, if there was one, and replace its verdict.
   async askAgain() {
     const request = ++this.asked;
     this.answer.replaceChildren();

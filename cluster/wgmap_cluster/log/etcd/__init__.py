@@ -1,6 +1,6 @@
 """The replicated log on an etcd cluster, which holds all durable state (docs/adr/0022-etcd.md).
 
-``log.EtcdLog`` is the entry point. ``keys`` describes the data in etcd, ``follower`` reads it, and
+``log.EtcdLog`` is the entry point. ``keys`` describes the data in etcd, ``watcher`` reads it, and
 ``proposals``, ``snapshots`` and ``exchange`` write it. Only this module, ``founding`` and
 ``position`` can be imported without the extra ``wgmap[etcd]``.
 """
@@ -12,7 +12,7 @@ from wgmap_cluster.config import EtcdSection
 
 
 def check_usable(settings: EtcdSection) -> None:
-    """Raise ConfigError if the libraries of the extra are missing, or a file is unusable."""
+    """Raise ConfigError if the ``wgmap[etcd]`` libraries are missing, or a TLS file is unusable."""
     if not all(map(find_spec, ("grpc", "aetcd"))):
         raise ConfigError(
             "[etcd] needs libraries that are not installed; install the package wgmap-server, or"

@@ -62,7 +62,7 @@ _MAX_DETAIL_CHARACTERS = 200
 
 
 class EtcdError(Exception):
-    """A call has failed. A write may have taken effect nevertheless, even if it was refused."""
+    """An etcd call has failed. A write may still have taken effect, even if it was refused."""
 
     def __init__(self, endpoint: HostPort, status: Status, detail: str) -> None:
         # gRPC puts its own boilerplate before the cause, and sometimes raw bytes into it.
@@ -79,15 +79,18 @@ class EtcdError(Exception):
 
     @property
     def is_overtaken(self) -> bool:
-        """Whether any of etcd's users or roles changed during the call, which can be repeated."""
+        """Whether etcd's users or roles changed during the call, so that it can be retried."""
         return "revision of auth store is old" in self.detail
 
 
 class Connection:
-    """A gRPC channel to one member. It connects at the first call."""
+    """A gRPC channel to one etcd member. It connects at the first call."""
 
     def __init__(self, settings: EtcdSection, endpoint: HostPort) -> None:
-        """Read the certificates, so that renewed ones need no restart. Raises EtcdError."""
+        """Create a gRPC channel with TLS to one etcd member. Raises EtcdError.
+
+        The certificates are read anew for each channel, so renewed ones need no restart.
+        """
         self.endpoint = endpoint
         for variable, value in _ENVIRONMENT.items():
             os.environ.setdefault(variable, value)
@@ -141,7 +144,7 @@ class Connection:
 
 
 class Client:
-    """Talks to one member at a time, and moves all calls to the next one when a call fails.
+    """An etcd client that uses one member at a time, and fails over when a call fails.
 
     A failed call pauses before it raises EtcdError, so callers can retry at once.
     """
@@ -159,11 +162,11 @@ class Client:
         self._last_error_at = 0.0
 
     def recent_error(self) -> EtcdError | None:
-        """Return the last error, unless it is so old that it explains nothing."""
+        """Return the last etcd error, unless it is too old to explain a current problem."""
         return self._last_error if now() - self._last_error_at < 2 * MAX_TIMEOUT_S else None
 
     async def transact(self, request: rpc.TxnRequest) -> rpc.TxnResponse:
-        """Run a transaction once. Raises EtcdError."""
+        """Run an etcd transaction, without a retry. Raises EtcdError."""
         connection = None
         began = now()
         try:

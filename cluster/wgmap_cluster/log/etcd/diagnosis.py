@@ -35,7 +35,7 @@ def explain(settings: EtcdSection, error: EtcdError, expiry: datetime | None) ->
         return Problem(
             f"etcd's quota is full ({error.detail})",
             "compact and defragment etcd, run etcdctl alarm disarm, and give etcd"
-            " --auto-compaction-retention=1h (docs/etcd.md)",
+            " --auto-compaction-retention=1h (docs/reference/etcd.md)",
         )
     if error.status is Status.UNAUTHENTICATED:
         return Problem(f"etcd cannot be used: {error.detail}", "correct the files in [etcd]")
@@ -43,7 +43,7 @@ def explain(settings: EtcdSection, error: EtcdError, expiry: datetime | None) ->
         return Problem(
             f"etcd refuses this server ({error.detail})",
             "give the etcd user that is the common name of etcd.certificate the right to read and"
-            f" write below {settings.prefix} (docs/etcd.md)",
+            f" write below {settings.prefix} (docs/reference/etcd.md)",
         )
     if expiry is not None and expiry < datetime.now(UTC):
         return _certificate_problem(expiry)
@@ -56,11 +56,11 @@ def explain(settings: EtcdSection, error: EtcdError, expiry: datetime | None) ->
 
 
 def explain_loss(loss: str) -> Problem:
-    """Explain that etcd does not hold the log that this server knows."""
+    """Return the problem report for an etcd that has lost entries which this server has seen."""
     return Problem(
         f"etcd was restored, emptied or edited: {loss}",
         "restart no server, because only their memory has all data; run wgmap backup on each, and"
-        " restore the one with the highest index below a new etcd.prefix (docs/etcd.md)",
+        " restore the one with the highest index below a new etcd.prefix (docs/reference/etcd.md)",
     )
 
 
@@ -70,7 +70,7 @@ def _certificate_problem(expiry: datetime) -> Problem:
 
 
 class Probes:
-    """Checks every member of etcd and the certificate, to warn of a failure that has no effect yet.
+    """Health-checks each etcd member and the client certificate, to warn before an outage.
 
     Each probe opens a new connection, as a failover would.
     """
@@ -82,7 +82,7 @@ class Probes:
         self._errors: dict[HostPort, list[EtcdError]] = {}  # of the last probes, if all failed
 
     async def run(self) -> None:
-        """Probe until cancelled."""
+        """Probe etcd's members periodically, until cancelled."""
         while True:
             await asyncio.gather(*map(self._probe, self._settings.members))
             await asyncio.sleep(PROBE_INTERVAL_S)

@@ -1,4 +1,4 @@
-"""Notes and requests between servers. They travel through etcd, but are no part of the log."""
+"""Heartbeats (notes) and RPCs between map servers, sent through etcd but outside the log."""
 
 import asyncio
 import secrets
@@ -10,8 +10,8 @@ from typing import NamedTuple, TypeAlias
 from wgmap.clock import now
 from wgmap_cluster.log.etcd import keys
 from wgmap_cluster.log.etcd.client import Client, EtcdError
-from wgmap_cluster.log.etcd.follower import Follower, StoppedError
 from wgmap_cluster.log.etcd.keys import Keys
+from wgmap_cluster.log.etcd.watcher import StoppedError, Watcher
 from wgmap_cluster.log.interface import (
     MAX_ASK_BYTES,
     MAX_ASKS,
@@ -20,36 +20,36 @@ from wgmap_cluster.log.interface import (
 )
 
 NOTE_INTERVAL_S = 0.5
-ALIVE_S = 3.0  # A server lives if its note came within this time.
+ALIVE_S = 3.0  # A server counts as alive if its note came within this time.
 _ID_BYTES = 8  # A request and its reply begin with the same random ID.
 _REMEMBERED_IDS = 1024
 Answer: TypeAlias = Callable[[bytes], Awaitable[bytes]]
 
 
-class _Heard(NamedTuple):
+class _ReceivedNote(NamedTuple):
     at: float
     note: bytes
-    is_deaf: bool  # It is sent as a byte in front of the note.
+    is_watch_stalled: bool  # It is sent as a byte in front of the note.
 
 
 class Exchange:
-    """Writes this server's notes, requests and replies, and receives those of the others."""
+    """Sends and receives the servers' heartbeats (notes), requests and replies through etcd."""
 
-    def __init__(self, name: str, client: Client, layout: Keys, follower: Follower) -> None:
+    def __init__(self, name: str, client: Client, layout: Keys, watcher: Watcher) -> None:
         self.note = b""
         self.answer: Answer = empty_reply
         self._name = name
         self._client = client
         self._keys = layout
-        self._follower = follower
-        self._heard: dict[str, _Heard] = {}
+        self._watcher = watcher
+        self._last_notes: dict[str, _ReceivedNote] = {}
         self._outgoing: dict[str, dict[bytes, asyncio.Future[bytes]]] = {}
         self._incoming: asyncio.Queue[tuple[str, bytes]] = asyncio.Queue()
         self._handled = deque[bytes](maxlen=_REMEMBERED_IDS)
-        self._unheard_notes = 0
+        self._undelivered_notes = 0
 
     async def run(self) -> None:
-        """Publish the note and answer requests, until cancelled."""
+        """Publish this server's heartbeat note and answer requests, until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._publish_notes())
             while True:
@@ -58,29 +58,34 @@ class Exchange:
 
     async def _publish_notes(self) -> None:
         while True:
-            is_deaf = self._is_deaf()
+            is_watch_stalled = self._is_watch_stalled()
             with suppress(EtcdError):
-                await self._send(f"{keys.NOTE}/{self._name}", bytes((is_deaf,)) + self.note)
-                self._unheard_notes += 1
+                await self._send(
+                    f"{keys.NOTE}/{self._name}", bytes((is_watch_stalled,)) + self.note
+                )
+                self._undelivered_notes += 1
                 await asyncio.sleep(NOTE_INTERVAL_S)
 
-    def _is_deaf(self) -> bool:
-        """Return whether this server writes notes that its watch does not deliver."""
-        return self._unheard_notes > ALIVE_S / NOTE_INTERVAL_S
+    def _is_watch_stalled(self) -> bool:
+        """Return whether this server's etcd watch has stopped delivering its own heartbeats."""
+        return self._undelivered_notes > ALIVE_S / NOTE_INTERVAL_S
 
     def can_lead(self, name: str) -> bool:
-        """Return whether a server lives, and hears the others."""
-        return self.status_of(name).connected and not self._heard[name].is_deaf
+        """Return whether a server is alive and its etcd watch works, so that it may lead."""
+        return self.status_of(name).connected and not self._last_notes[name].is_watch_stalled
 
     def status_of(self, name: str) -> MemberStatus:
-        """Return the liveness and the last note of a server, which may be this one."""
-        heard = self._heard.get(name)
-        if heard is None:
+        """Return the liveness and last heartbeat note of a server, which may be this one."""
+        last = self._last_notes.get(name)
+        if last is None:
             return MemberStatus(name, connected=False, note=b"")
-        return MemberStatus(name, connected=now() - heard.at < ALIVE_S, note=heard.note)
+        return MemberStatus(name, connected=now() - last.at < ALIVE_S, note=last.note)
 
     async def ask(self, name: str, request: bytes, deadline_s: float) -> bytes | None:
-        """Send a request to a server. Return None on timeout, or beyond a limit."""
+        """Send a request to another map server through etcd, and return its reply.
+
+        Returns None on a timeout or error, if the request is too large, or if too many are pending.
+        """
         if name == self._name:
             return await self.answer(request)
         waiting = self._outgoing.setdefault(name, {})
@@ -99,12 +104,14 @@ class Exchange:
             del waiting[request_id]
 
     def on_message(self, key: str, value: bytes) -> None:
-        """Handle a write that the watch has delivered."""
+        """Handle a heartbeat note, request or reply that the etcd watch has delivered."""
         match key.split("/"):
             case [keys.NOTE, sender]:
-                self._heard[sender] = _Heard(now(), value[1:], is_deaf=any(value[:1]))
+                self._last_notes[sender] = _ReceivedNote(
+                    now(), value[1:], is_watch_stalled=any(value[:1])
+                )
                 if sender == self._name:
-                    self._unheard_notes = 0
+                    self._undelivered_notes = 0
             case [keys.ASK, self._name, sender]:
                 self._on_request(sender, value)
             case [keys.REPLY, self._name, sender]:
@@ -128,5 +135,5 @@ class Exchange:
 
     async def _send(self, key: str, value: bytes) -> None:
         # A removed server is never current, so it does not speak for a successor of the same name.
-        await self._follower.wait_until_current()
+        await self._watcher.wait_until_current()
         await self._client.transact(self._keys.put(key, value))

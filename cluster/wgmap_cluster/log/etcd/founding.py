@@ -1,4 +1,4 @@
-"""The checks of the prefix and the first write, for ``wgmap-server init`` and ``join``.
+"""Checks the etcd key prefix and bootstraps the log, for ``wgmap-server init`` and ``join``.
 
 All functions raise ConfigError for wrong settings or if etcd refuses, and UnavailableError if it
 does not answer. They import gRPC only when they are called, because it is optional.
@@ -12,7 +12,7 @@ from wgmap_cluster.log.etcd import check_usable
 
 
 def require_unused(settings: EtcdSection) -> None:
-    """Raise ConflictError if the prefix holds a cluster."""
+    """Raise ConflictError if the etcd key prefix already holds a cluster."""
     if _read_cluster_id(settings):
         raise _prefix_in_use(settings)
 
@@ -27,7 +27,7 @@ def require_cluster(settings: EtcdSection) -> bytes:
 
 
 def found(settings: EtcdSection, cluster_id: bytes, command: bytes) -> None:
-    """Write a log whose only command is ``command``. Raises ConflictError if there is data."""
+    """Bootstrap a log in etcd with one ``command``. Raises ConflictError if there is data."""
     check_usable(settings)
     from wgmap_cluster.log.etcd import oneshot  # noqa: PLC0415
 

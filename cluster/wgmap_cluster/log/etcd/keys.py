@@ -4,10 +4,10 @@
 ``head``               the cluster's ID. Every entry rewrites it, so its version counts the entries
 ``log/GENERATION/ID``  an entry, which is a batch of commands. etcd's revisions give the order
 ``snapshot``           describes the newest snapshot. Its version is the current generation
-``snapshots/NAME/N``   a piece of a snapshot
+``snapshots/NAME/N``   a chunk of a snapshot
 ``lost``               exists once a server has proof that etcd has lost entries
 ``probe``              is written for that proof, because a read alone may be stale
-``note/FROM``          a server's note, and its sign of life
+``note/FROM``          a server's note, which is also its heartbeat
 ``ask/TO/FROM``        a request between two servers, and ``reply/TO/FROM`` the reply
 ====================== ===========================================================================
 
@@ -30,7 +30,7 @@ from wgmap_cluster.log.etcd.position import Position
 HEAD = "head"
 LOG = "log"
 SNAPSHOT = "snapshot"
-PIECES = "snapshots"
+CHUNKS = "snapshots"
 LOST = "lost"
 PROBE = "probe"
 NOTE = "note"
@@ -45,7 +45,7 @@ class HistoryError(Exception):
 
 
 class Snapshot(Struct, frozen=True):
-    """The value of the key ``snapshot``. The defaults stand for the empty state."""
+    """The metadata of the newest snapshot, in the key ``snapshot``. Defaults: the empty state."""
 
     position: Position = Position()
     name: str = ""
@@ -54,7 +54,7 @@ class Snapshot(Struct, frozen=True):
 
 
 class Summary(NamedTuple):
-    """The state of the log in etcd at one revision."""
+    """The state of the log in etcd at one revision: cluster ID, entry count and snapshot."""
 
     revision: int
     cluster_id: bytes  # b"" if there is no cluster
@@ -66,14 +66,14 @@ class Summary(NamedTuple):
 
 
 class Keys:
-    """Builds the requests for one prefix, and parses their responses. It performs no I/O."""
+    """Builds the etcd requests for one cluster's key prefix, and parses responses. No I/O."""
 
     def __init__(self, prefix: str, cluster_id: bytes) -> None:
         self.prefix = prefix
         self.cluster_id = cluster_id
 
     def name_of(self, pair: rpc.KeyValue) -> str:
-        """Return the key of a pair without the prefix."""
+        """Return the key of an etcd key-value pair, without the cluster's prefix."""
         key: bytes = pair.key
         return key.decode(errors="replace").removeprefix(self.prefix)
 
@@ -84,7 +84,7 @@ class Keys:
         return rpc.TxnRequest(success=[self._get(key) for key in (HEAD, SNAPSHOT, LOST)])
 
     def read_entries(self, after: Position, revision: int) -> rpc.TxnRequest:
-        """Read the entries from a position up to ``revision``, in no particular order."""
+        """Build a request for the log entries after a position, up to ``revision``, unsorted."""
         end = self._key(f"{LOG}0")  # "0" follows "/".
         entries = self._get(
             f"{LOG}/", range_end=end, revision=revision, min_mod_revision=after.revision + 1
@@ -92,14 +92,14 @@ class Keys:
         return rpc.TxnRequest(success=[entries])
 
     def read_keys(self, keys: Iterable[str], revision: int) -> rpc.TxnRequest:
-        """Read those of at most 128 keys that existed at ``revision`` (0: now), in order."""
+        """Build a request for up to 128 keys as of ``revision`` (0: now), in the given order."""
         return rpc.TxnRequest(success=[self._get(key, revision=revision) for key in keys])
 
     def watch(self, after_revision: int) -> rpc.WatchCreateRequest:
-        """Watch the writes to all keys except the pieces of snapshots, which sort last."""
+        """Build a watch request for all keys except snapshot chunks, which sort last."""
         return rpc.WatchCreateRequest(
             key=self._key(""),
-            range_end=self._key(PIECES),
+            range_end=self._key(CHUNKS),
             start_revision=after_revision + 1,
             filters=[rpc.WatchCreateRequest.NODELETE],
         )
@@ -107,7 +107,7 @@ class Keys:
     # Writing. Except in ``found``, nothing is written unless the prefix holds this cluster.
 
     def found(self, key: str, commands: Sequence[bytes]) -> rpc.TxnRequest:
-        """Write the first entry, if the prefix holds no log and no snapshot."""
+        """Build the transaction that writes the first entry, if there is no log or snapshot."""
         end = self._key(f"{LOG}0")
         conditions = [
             *(self._is_missing(name) for name in (HEAD, SNAPSHOT, LOST)),
@@ -116,7 +116,7 @@ class Keys:
         return rpc.TxnRequest(compare=conditions, success=self._entry(key, commands))
 
     def append(self, key: str, commands: Sequence[bytes], known: Position) -> rpc.TxnRequest:
-        """Write an entry once, unless etcd has lost entries up to the position ``known``."""
+        """Build an idempotent append, which fails if etcd has lost entries up to ``known``."""
         too_late = generation_of(key) + WRITABLE_GENERATIONS
         return self._write(
             self._entry(key, commands),
@@ -126,22 +126,22 @@ class Keys:
         )
 
     def put(self, key: str, value: bytes) -> rpc.TxnRequest:
-        """Write a note, a request, a reply, or one of the keys ``probe`` and ``lost``."""
+        """Build a write of one etcd key outside the log, such as a heartbeat or a request."""
         return self._write([self._put(key, value)])
 
-    def put_pieces(self, pieces: Iterable[tuple[str, bytes]], generation: int) -> rpc.TxnRequest:
-        """Write pieces of a snapshot, unless another snapshot has ended ``generation``."""
-        operations = [self._put(key, piece) for key, piece in pieces]
+    def put_chunks(self, chunks: Iterable[tuple[str, bytes]], generation: int) -> rpc.TxnRequest:
+        """Build a write of snapshot chunks, which fails once ``generation`` has ended."""
+        operations = [self._put(key, chunk) for key, chunk in chunks]
         return self._write(operations, self._is_generation(generation))
 
     def commit_snapshot(self, snapshot: Snapshot, generation: int) -> rpc.TxnRequest:
-        """End ``generation`` with a snapshot, and delete what this makes obsolete."""
+        """Build the transaction that ends ``generation`` with a snapshot, and compacts the log."""
         oldest_kept = max(0, oldest_generation(generation + 1))
         operations = [
             self._put(SNAPSHOT, msgspec.msgpack.encode(snapshot)),
-            self._delete(f"{PIECES}/", f"{PIECES}/{snapshot.name}/"),
-            self._delete(f"{PIECES}/{snapshot.name}0", f"{PIECES}0"),
-            self._delete(f"{LOG}/", _generation_folder(oldest_kept)),
+            self._delete(f"{CHUNKS}/", f"{CHUNKS}/{snapshot.name}/"),
+            self._delete(f"{CHUNKS}/{snapshot.name}0", f"{CHUNKS}0"),
+            self._delete(f"{LOG}/", _generation_prefix(oldest_kept)),
         ]
         return self._write(operations, self._is_generation(generation))
 
@@ -178,36 +178,39 @@ class Keys:
 
 
 def new_entry_key(generation: int) -> str:
-    """Return an unused key for an entry."""
-    return _generation_folder(generation) + secrets.token_hex(12)
+    """Return a new, random etcd key for a log entry of this snapshot generation."""
+    return _generation_prefix(generation) + secrets.token_hex(12)
 
 
 def generation_of(entry_key: str) -> int:
-    """Return the generation in the key of an entry."""
+    """Return the snapshot generation in the etcd key of a log entry."""
     return int(entry_key.split("/")[1], 16)
 
 
 def oldest_generation(current: int) -> int:
-    """Return the oldest generation whose entries exist during the generation ``current``."""
+    """Return the oldest snapshot generation whose log entries still exist during ``current``."""
     return current + 1 - KEPT_GENERATIONS
 
 
-def _generation_folder(generation: int) -> str:
+def _generation_prefix(generation: int) -> str:
     return f"{LOG}/{generation:08x}/"
 
 
-def piece_key(snapshot_name: str, number: int) -> str:
-    """Return the key of a snapshot's piece; the first has the number 0."""
-    return f"{PIECES}/{snapshot_name}/{number:08x}"
+def chunk_key(snapshot_name: str, number: int) -> str:
+    """Return the etcd key of a snapshot chunk; the first has the number 0."""
+    return f"{CHUNKS}/{snapshot_name}/{number:08x}"
 
 
 def pairs_of(response: rpc.TxnResponse) -> list[rpc.KeyValue]:
-    """Return all pairs that a transaction has read."""
+    """Return all key-value pairs that an etcd transaction has read."""
     return [pair for result in response.responses for pair in result.response_range.kvs]
 
 
 def parse_summary(response: rpc.TxnResponse) -> Summary:
-    """Parse the response to ``Keys.read_summary``. Raises HistoryError."""
+    """Return the log's cluster ID, length and newest snapshot, as ``Keys.read_summary`` read them.
+
+    Raises HistoryError if etcd does not have the log that this server knows.
+    """
     head, snapshot, lost = (
         next(iter(result.response_range.kvs), rpc.KeyValue()) for result in response.responses
     )

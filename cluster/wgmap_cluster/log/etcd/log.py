@@ -12,9 +12,9 @@ from wgmap_cluster.config import EtcdSection
 from wgmap_cluster.log.etcd import diagnosis, position, snapshots
 from wgmap_cluster.log.etcd.client import Client
 from wgmap_cluster.log.etcd.exchange import Exchange
-from wgmap_cluster.log.etcd.follower import Follower, StoppedError
 from wgmap_cluster.log.etcd.keys import Keys
 from wgmap_cluster.log.etcd.proposals import Proposals
+from wgmap_cluster.log.etcd.watcher import StoppedError, Watcher
 from wgmap_cluster.log.interface import (
     NOT_RUNNING,
     LogError,
@@ -31,11 +31,11 @@ from wgmap_cluster.log.interface import (
 # A snapshot is due when the log since the last one exceeds both this size and a part of the last.
 SNAPSHOT_BYTES = 1024 * 1024
 SNAPSHOT_DIVISOR = 2  # Each byte of the log adds up to this many of snapshots to etcd's history.
-UPKEEP_S = 0.5
+HOUSEKEEPING_S = 0.5
 
 
 class Roster(Protocol):
-    """The servers of the cluster. On etcd they have no votes, so only the state knows them."""
+    """The map servers of the cluster, as the replicated state lists them. etcd has no such list."""
 
     @property
     def name(self) -> str:
@@ -49,7 +49,7 @@ class Roster(Protocol):
         """Return the names of all servers."""
 
     def is_removed(self) -> bool:
-        """Return whether the applied state lacks this server."""
+        """Return whether the replicated state no longer lists this server as a member."""
 
 
 class EtcdLog:
@@ -80,9 +80,9 @@ class EtcdLog:
         self._snapshot_bytes = snapshot_bytes
         self._keys = Keys(settings.prefix, roster.cluster_id)
         self._client = Client(settings)
-        self._follower = Follower(self._client, self._keys, machine, self)
-        self._proposals = Proposals(self._client, self._keys, self._follower)
-        self._exchange = Exchange(roster.name, self._client, self._keys, self._follower)
+        self._watcher = Watcher(self._client, self._keys, machine, self)
+        self._proposals = Proposals(self._client, self._keys, self._watcher)
+        self._exchange = Exchange(roster.name, self._client, self._keys, self._watcher)
         self._probes = diagnosis.Probes(settings, self._keys)
         self._task: asyncio.Task[None] | None = None  # None while the log is not running
         self._leader: str | None = None
@@ -90,7 +90,7 @@ class EtcdLog:
         self._snapshots_written = 0
 
     async def start(self) -> None:
-        """Begin to follow etcd, without waiting for it."""
+        """Start watching etcd, without waiting until it is reachable."""
         self._task = asyncio.create_task(self._run())
 
     async def stop(self) -> None:
@@ -105,7 +105,7 @@ class EtcdLog:
         saved = position.load(self._state_dir)
         try:
             async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(self._follower.run(saved))
+                tasks.create_task(self._watcher.run(saved))
                 tasks.create_task(self._proposals.run())
                 tasks.create_task(self._exchange.run())
                 tasks.create_task(self._probes.run())
@@ -119,58 +119,54 @@ class EtcdLog:
             self._on_fatal(error)
         finally:
             self._task = None
-            self._follower.stop()
+            self._watcher.stop()
             self._proposals.abandon(NOT_RUNNING)
 
     async def _keep_position(self, saved: position.Position) -> None:
         try:
             while True:
-                await asyncio.sleep(UPKEEP_S)
+                await asyncio.sleep(HOUSEKEEPING_S)
                 saved = self._save_position(saved)
         finally:
             self._save_position(saved)
 
     def _save_position(self, saved: position.Position) -> position.Position:
-        current = self._follower.position
-        if (
-            current.entries <= saved.entries
-            or self._follower.loss
-            or not self._follower.is_verified
-        ):
+        current = self._watcher.position
+        if current.entries <= saved.entries or self._watcher.loss or not self._watcher.is_verified:
             return saved
         position.save(self._state_dir, current)
         return current
 
     async def _keep_snapshots(self) -> None:
         while True:
-            await asyncio.sleep(UPKEEP_S)
-            limit = max(self._snapshot_bytes, self._follower.snapshot.size // SNAPSHOT_DIVISOR)
-            if self._follower.log_bytes > limit and self.status().leader == self._roster.name:
+            await asyncio.sleep(HOUSEKEEPING_S)
+            limit = max(self._snapshot_bytes, self._watcher.snapshot.size // SNAPSHOT_DIVISOR)
+            if self._watcher.log_bytes > limit and self.status().leader == self._roster.name:
                 await self.take_snapshot()
 
     async def take_snapshot(self) -> bool:
         """Write a snapshot now, and return whether it has become the current one."""
-        follower = self._follower
-        await follower.wait_until_current()
+        watcher = self._watcher
+        await watcher.wait_until_current()
         state = self._machine.snapshot()
         is_written = await snapshots.write(
-            self._client, self._keys, state, follower.position, follower.generation
+            self._client, self._keys, state, watcher.position, watcher.generation
         )
         self._snapshots_written += is_written
         return is_written
 
-    # The methods of follower.Listener.
+    # The methods of watcher.Listener.
 
     def on_entry(self, key: str, results: Sequence[Proposal]) -> None:
-        """Pass the results of an entry to their proposers."""
+        """Pass the results of an applied log entry's commands to the callers that proposed them."""
         self._proposals.on_entry(key, results)
 
     def on_message(self, key: str, value: bytes) -> None:
-        """Receive a note, a request or a reply."""
+        """Receive another server's heartbeat note, request or reply."""
         self._exchange.on_message(key, value)
 
     def is_removed(self) -> bool:
-        """Return whether the applied state lacks this server."""
+        """Return whether the replicated state no longer lists this server as a member."""
         return self._roster.is_removed()
 
     # The methods of ReplicatedLog.
@@ -180,9 +176,9 @@ class EtcdLog:
         check_command(command)
         if self._task is None:
             return Proposal(Outcome.NOT_APPLIED, reason=NOT_RUNNING)
-        if self._follower.removed:
+        if self._watcher.removed:
             return Proposal(Outcome.NOT_APPLIED, reason="this server was removed")
-        if loss := self._follower.loss:
+        if loss := self._watcher.loss:
             return Proposal(Outcome.NOT_APPLIED, reason=diagnosis.explain_loss(loss).what)
         return await self._proposals.propose(command, deadline_s)
 
@@ -190,7 +186,7 @@ class EtcdLog:
         """Wait until all entries committed before the call are applied here; None on timeout."""
         with suppress(TimeoutError, StoppedError):
             async with asyncio.timeout(deadline_s):
-                return await self._follower.read_barrier()
+                return await self._watcher.read_barrier()
         return None
 
     def status(self) -> LogStatus:
@@ -206,21 +202,21 @@ class EtcdLog:
         return LogStatus(
             leader,
             self._term,
-            self._follower.position.commands,
+            self._watcher.position.commands,
             others,
-            removed=self._follower.removed,
+            removed=self._watcher.removed,
             problems=self._problems(),
-            is_replaying=self._follower.is_replaying,
+            is_replaying=self._watcher.is_replaying,
         )
 
     def _is_writable(self) -> bool:
-        """Return whether this server's own notes come back, which tests writing and watching."""
-        is_heard = self._exchange.status_of(self._roster.name).connected
-        return is_heard and not self._follower.loss and not self._follower.removed
+        """Return whether this server's heartbeats return through etcd: writes and watch work."""
+        is_connected = self._exchange.status_of(self._roster.name).connected
+        return is_connected and not self._watcher.loss and not self._watcher.removed
 
     def _problems(self) -> tuple[Problem, ...]:
-        if self._follower.loss:
-            return (diagnosis.explain_loss(self._follower.loss),)
+        if self._watcher.loss:
+            return (diagnosis.explain_loss(self._watcher.loss),)
         if self._is_writable():
             return tuple(self._probes.warnings())
         if error := self._client.recent_error():
@@ -236,29 +232,32 @@ class EtcdLog:
         """Return gauges and counters by name; empty while the log is not running."""
         if self._task is None:
             return {}
-        follower = self._follower
+        watcher = self._watcher
         expiry = self._probes.expiry
         return {
             "is_leader": int(self.status().leader == self._roster.name),
-            "applied_index": follower.position.commands,
-            "log_bytes": follower.log_bytes,
-            "snapshot_bytes": follower.snapshot.size,
+            "applied_index": watcher.position.commands,
+            "log_bytes": watcher.log_bytes,
+            "snapshot_bytes": watcher.snapshot.size,
             "snapshots_written": self._snapshots_written,
             "etcd_writable": int(self._is_writable()),
-            "etcd_history_lost": int(bool(follower.loss)),
+            "etcd_history_lost": int(bool(watcher.loss)),
             "etcd_members_silent": len(self._probes.silent_members()),
             "etcd_failovers": self._client.failovers,
             **({"etcd_certificate_expiry_s": int(expiry.timestamp())} if expiry else {}),
-            **follower.counters,
+            **watcher.counters,
         }
 
     def publish(self, note: bytes) -> None:
-        """Set this server's note. Raises ValueError if it is too large."""
+        """Set the status note that other servers see. Raises ValueError if it is too large."""
         check_note(note)
         self._exchange.note = note
 
     async def ask(self, name: str, request: bytes, deadline_s: float = 1.0) -> bytes | None:
-        """Send a request to a server. Return None on timeout, or beyond a limit."""
+        """Send a request to another map server through etcd, and return its reply.
+
+        Returns None on a timeout or error, if the request is too large, or if too many are pending.
+        """
         return await self._exchange.ask(name, request, deadline_s)
 
     def on_asked(self, answer: Callable[[bytes], Awaitable[bytes]]) -> None:

@@ -10,13 +10,13 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
-from wgmap_cluster import state_dir
+from wgmap_cluster.runtime import state_dir
 
 NAME = "etcd-position.json"
 
 
 class Position(Struct, frozen=True):
-    """The point after an entry. The defaults describe the start of the log."""
+    """A position in the log, just after an entry. The defaults describe the start of the log."""
 
     entries: int = 0  # the number of entries up to here
     commands: int = 0  # the number of commands in them, which is the last command's index
@@ -44,7 +44,7 @@ def load(directory: Path) -> Position:
 
 
 def save(directory: Path, position: Position) -> bool:
-    """Replace the file, and return False after an error, which is logged.
+    """Save the log position to its file; return False after an error, which is logged.
 
     It is not synced: no acknowledgement depends on it, and the other servers are witnesses too.
     """

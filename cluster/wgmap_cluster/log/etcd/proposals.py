@@ -1,4 +1,4 @@
-"""Writes proposed commands to etcd. Their results come from the follower, which applies them."""
+"""Writes proposed commands to etcd. Their results come from the watcher, which applies them."""
 
 import asyncio
 from collections import deque
@@ -7,8 +7,8 @@ from dataclasses import dataclass
 
 from wgmap_cluster.log.etcd import keys
 from wgmap_cluster.log.etcd.client import Client, EtcdError
-from wgmap_cluster.log.etcd.follower import Follower
 from wgmap_cluster.log.etcd.keys import Keys
+from wgmap_cluster.log.etcd.watcher import Watcher
 from wgmap_cluster.log.interface import Outcome, Proposal
 
 # An entry is applied without a pause, in a time that is proportional to its size.
@@ -32,12 +32,12 @@ class _Pending:
 
 
 class Proposals:
-    """Writes one entry at a time. Commands that are proposed meanwhile share the next entry."""
+    """Writes proposals to etcd, one entry at a time, and batches those that arrive meanwhile."""
 
-    def __init__(self, client: Client, layout: Keys, follower: Follower) -> None:
+    def __init__(self, client: Client, layout: Keys, watcher: Watcher) -> None:
         self._client = client
         self._keys = layout
-        self._follower = follower
+        self._watcher = watcher
         self._queue: deque[_Pending] = deque()
         self._has_work = asyncio.Event()
         self._sent: dict[str, list[_Pending]] = {}  # by the key of their entry
@@ -63,7 +63,7 @@ class Proposals:
             pending.resolve(result)
 
     def abandon(self, reason: str) -> None:
-        """End all proposals at once."""
+        """Complete all pending proposals at once as failed or unknown."""
         for batch in (self._queue, *self._sent.values()):
             for pending in batch:
                 pending.resolve(pending.failure(reason))
@@ -72,7 +72,7 @@ class Proposals:
         """Write the queued commands until cancelled."""
         while True:
             await self._has_work.wait()
-            await self._follower.wait_until_current()
+            await self._watcher.wait_until_current()
             self._sent = {key: batch for key, batch in self._sent.items() if _is_awaited(batch)}
             if batch := self._take_batch():
                 await self._write(batch)
@@ -91,11 +91,11 @@ class Proposals:
         return batch
 
     async def _write(self, batch: list[_Pending]) -> None:
-        """Repeat the write until etcd answers, or until no proposer waits any longer."""
-        key = keys.new_entry_key(self._follower.generation)
+        """Retry writing a batch until etcd answers, or until no proposer waits any longer."""
+        key = keys.new_entry_key(self._watcher.generation)
         self._sent[key] = batch
         commands = [pending.command for pending in batch]
-        request = self._keys.append(key, commands, self._follower.position)
+        request = self._keys.append(key, commands, self._watcher.position)
         while _is_awaited(batch):
             try:
                 response = await self._client.transact(request)
@@ -105,7 +105,7 @@ class Proposals:
                 continue
             if not response.succeeded:
                 # Either an earlier attempt has taken effect, or this server's view is wrong.
-                self._follower.list_again()
+                self._watcher.list_again()
             return
 
 

@@ -1,4 +1,4 @@
-"""Writes snapshots of the state machine to etcd, in pieces, and reads them."""
+"""Writes snapshots of the state machine to etcd, in chunks, and reads them."""
 
 import asyncio
 import secrets
@@ -12,9 +12,9 @@ from wgmap_cluster.log.etcd.client import Client, EtcdError
 from wgmap_cluster.log.etcd.keys import HistoryError, Keys, Snapshot, Summary
 from wgmap_cluster.log.etcd.position import Position
 
-# A piece has at most 64 KiB. Small writes let entries and notes through between them.
-PIECES_PER_WRITE = 4
-PIECES_PER_READ = 16
+# A chunk has at most 64 KiB. Small writes let entries and notes through between them.
+CHUNKS_PER_WRITE = 4
+CHUNKS_PER_READ = 16
 
 
 async def write(
@@ -23,24 +23,24 @@ async def write(
     """Write the ``state`` at ``position`` as the snapshot that ends ``generation``.
 
     Returns False if another server was faster, or if etcd refuses. Of two writers, the winner
-    deletes the pieces of the loser, and the loser can add none after that.
+    deletes the chunks of the loser, and the loser can add none after that.
     """
     name = secrets.token_hex(8)
-    pieces = iter(state)
+    chunks = iter(state)
     count = 0
     size = 0
-    while batch := await asyncio.to_thread(list, islice(pieces, PIECES_PER_WRITE)):
-        named = [(keys.piece_key(name, number), piece) for number, piece in enumerate(batch, count)]
-        if not await _insist(client, layout.put_pieces(named, generation)):
+    while batch := await asyncio.to_thread(list, islice(chunks, CHUNKS_PER_WRITE)):
+        named = [(keys.chunk_key(name, number), chunk) for number, chunk in enumerate(batch, count)]
+        if not await _write_with_retry(client, layout.put_chunks(named, generation)):
             return False
         count += len(batch)
         size += sum(map(len, batch))
     snapshot = Snapshot(position, name, count, size)
-    return await _insist(client, layout.commit_snapshot(snapshot, generation))
+    return await _write_with_retry(client, layout.commit_snapshot(snapshot, generation))
 
 
-async def _insist(client: Client, request: rpc.TxnRequest) -> bool:
-    """Repeat a write until etcd answers, and return whether this attempt took effect."""
+async def _write_with_retry(client: Client, request: rpc.TxnRequest) -> bool:
+    """Retry a write until etcd answers, and return whether the last attempt took effect."""
     while True:
         try:
             response = await client.transact(request)
@@ -52,13 +52,13 @@ async def _insist(client: Client, request: rpc.TxnRequest) -> bool:
 
 
 async def read(client: Client, layout: Keys, summary: Summary) -> list[bytes]:
-    """Return the pieces of the summary's snapshot. Raises EtcdError and HistoryError."""
+    """Read the chunks of the current snapshot from etcd. Raises EtcdError and HistoryError."""
     snapshot = summary.snapshot
-    names = (keys.piece_key(snapshot.name, number) for number in range(snapshot.pieces))
-    pieces: list[bytes] = []
-    while batch := list(islice(names, PIECES_PER_READ)):
+    names = (keys.chunk_key(snapshot.name, number) for number in range(snapshot.pieces))
+    chunks: list[bytes] = []
+    while batch := list(islice(names, CHUNKS_PER_READ)):
         response = await client.transact(layout.read_keys(batch, summary.revision))
-        pieces += (pair.value for pair in keys.pairs_of(response))
-    if (len(pieces), sum(map(len, pieces))) != (snapshot.pieces, snapshot.size):
+        chunks += (pair.value for pair in keys.pairs_of(response))
+    if (len(chunks), sum(map(len, chunks))) != (snapshot.pieces, snapshot.size):
         raise HistoryError("its snapshot is incomplete")
-    return pieces
+    return chunks

@@ -151,7 +151,7 @@ def replay(state_dir: Path, machine: StateMachine) -> int:
     """Give an empty ``machine`` the snapshot and every stored command, without writing.
 
     Commands beyond the stored commit index are applied too, and their number is returned. Each of
-    them may have been acknowledged: a follower hears of a commit after the client does, and the
+    them may have been acknowledged: a follower learns of a commit after the client does, and the
     commit index reaches the disk later still. The others were requested, and were never answered
     with success.
 
@@ -169,7 +169,7 @@ def replay(state_dir: Path, machine: StateMachine) -> int:
     entries = wal.entries
     snapshots = SnapshotStore(disk, state_dir / SNAPSHOT_NAME)
     if (meta := snapshots.meta) is not None:
-        install = machine.load(snapshots.pieces())
+        install = machine.load(snapshots.chunks())
         install()
         # As in align_with_snapshot, a log without the snapshot's last entry is obsolete.
         is_aligned = any((index, term) == (meta.index, meta.term) for _, index, term in entries)

@@ -15,7 +15,7 @@ from typing import Any, BinaryIO
 from wgmap.files import sync_directory
 from wgmap_cluster.log.interface import LogError, TemporaryError
 
-# A lack of space, descriptors or memory passes, and says nothing against the data on the disk.
+# A lack of space, descriptors or memory is temporary, and does not mean that data is corrupt.
 _SHORTAGES = {errno.ENOSPC, errno.EDQUOT, errno.EMFILE, errno.ENFILE, errno.ENOMEM}
 
 

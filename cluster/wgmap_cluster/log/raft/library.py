@@ -1,9 +1,9 @@
 """The adapter to PySyncObj, and the only module that touches its internals.
 
 The library holds a server's Raft state, and its tick runs the timers for elections and heartbeats.
-Its storage, messages and transport are replaced (docs/replication.md says why) by overriding
-private methods. So its version is pinned, and importing this module checks the version and every
-private method in use.
+Its storage, messages and transport are replaced (docs/internals/replication.md says why) by
+overriding private methods. So its version is pinned, and importing this module checks the version
+and every private method in use.
 
 The import also patches the library for the whole process, without any state of a single server. It
 disables pickle, and installs a clock that counts suspended time and that simulations can replace.
@@ -238,7 +238,7 @@ class RaftCore(SyncObj):  # type: ignore[misc]
         return {node.id: index for node, index in self.match_index.items()}
 
     def set_voters(self, names: set[str]) -> None:
-        """Replace the other voting members, and stop replicating to all remaining servers."""
+        """Set the other voting Raft servers, and stop replicating to any server not among them."""
         nodes = {Node(name) for name in names}
         for node in set(self.match_index) - nodes:
             self.next_index.pop(node, None)
@@ -264,7 +264,7 @@ class RaftCore(SyncObj):  # type: ignore[misc]
             self.wal.commit = index
 
     def set_term(self, term: int, voted_for: str | None) -> None:
-        """Set term and vote. This tick's fsync makes them durable before any reply is sent."""
+        """Set the Raft term and this server's vote. They are synced before any reply is sent."""
         self._SyncObj__setCurrentTerm(term, voted_for)
 
     def become_follower(self, leader: str | None) -> None:
@@ -288,7 +288,7 @@ class RaftCore(SyncObj):  # type: ignore[misc]
         self._SyncObj__raftElectionDeadline = min(deadline, now() + seconds)
 
     def expire_election_timer(self) -> None:
-        """Make the election timer expire at the library's next tick."""
+        """Make the election timer expire the next time that PySyncObj checks its timers."""
         self._SyncObj__raftElectionDeadline = float("-inf")
 
     def reset_heartbeat_timer(self) -> None:
@@ -296,13 +296,13 @@ class RaftCore(SyncObj):  # type: ignore[misc]
         self._SyncObj__newAppendEntriesTime = now() + self.settings.heartbeat_s
 
     def library_tick(self) -> None:
-        """Run the library's tick: elections, commit, apply and heartbeats, through the hooks."""
+        """Run one step of PySyncObj's main loop: elections, commit, apply and heartbeats."""
         self.conf.leaderFallbackTimeout = self.timeouts.fallback_s
         self._onTick(0)
 
     # Hooks.
     def send(self, name: str, message: Message) -> None:
-        """Queue a message, to be sent at the end of this tick."""
+        """Queue a message to another Raft server, to be sent when the current ``tick()`` ends."""
         raise NotImplementedError
 
     def is_transfer_election(self) -> bool:

@@ -55,20 +55,20 @@ class MembershipChange(msgspec.Struct, frozen=True):
 
 
 def pack_members(members: tuple[Member, ...]) -> bytes:
-    """Encode a configuration as the command of a log entry."""
+    """Encode a Raft configuration (the voting servers) as the command of a log entry."""
     return MEMBERS_ENTRY + msgspec.msgpack.encode(members)
 
 
 def unpack_members(command: bytes) -> tuple[Member, ...]:
-    """Decode the result of ``pack_members``."""
+    """Decode a Raft configuration (the voting servers) from the command of a log entry."""
     return msgspec.msgpack.decode(command[1:], type=tuple[Member, ...])
 
 
 class Membership:
-    """The configuration according to the log of the server ``name``, whose disk has ``disk_id``.
+    """The Raft configuration (the voting servers) according to this server's log.
 
-    ``base`` is the configuration at ``base_index``, from the snapshot or the known servers.
-    Configuration entries after that index override it.
+    ``name`` and ``disk_id`` identify this server. ``base`` is the configuration at ``base_index``,
+    from the snapshot or the known servers. Configuration entries after that index override it.
     """
 
     def __init__(
@@ -85,10 +85,10 @@ class Membership:
 
     @property
     def is_voter(self) -> bool:
-        """Whether this server is a member.
+        """Whether the Raft configuration lists this server as a voter, by both name and disk ID.
 
-        A new server that replays the log may find its name in an old configuration. That member had
-        another disk, and two such servers must not take themselves for a majority.
+        The name is not enough: a replacement server that replays the log may find its predecessor's
+        name in an old configuration, and two such servers could take themselves for a majority.
         """
         return any(
             member.name == self._name and member.store in (b"", self._disk_id)
@@ -207,7 +207,7 @@ class Membership:
 
 
 class OtherServers:
-    """This server's knowledge of the others that is not replicated: their notes and disk IDs."""
+    """Unreplicated state about the other Raft servers: their status notes and disk IDs."""
 
     def __init__(self, core: RaftCore, membership: Membership, transport: Transport) -> None:
         self._core = core
@@ -219,17 +219,17 @@ class OtherServers:
 
     # Notes (see ReplicatedLog.publish).
     def publish(self, note: bytes) -> None:
-        """Set this server's note. A changed note is sent without waiting for the interval."""
+        """Set this server's status note. A changed note is sent at once."""
         if note != self._own_note:
             self._own_note = note
             self._note_due = 0.0
 
     def resend_note(self) -> None:
-        """Send the note without waiting for the interval, for a server that has just connected."""
+        """Send the status note at once, because a server has just connected."""
         self._note_due = 0.0
 
     def send_note_if_due(self, time: float) -> None:
-        """Send the note to all connected members, if it is due."""
+        """Send this server's periodic status note to all connected members, if it is due."""
         if time < self._note_due:
             return
         self._note_due = time + self._core.settings.note_interval_s
@@ -239,7 +239,7 @@ class OtherServers:
                 self._core.send(name, note)
 
     def on_note(self, name: str, note: bytes) -> None:
-        """Store another server's note."""
+        """Store the status note that another server has sent."""
         self._notes[name] = note
 
     def status(self) -> dict[str, MemberStatus]:

@@ -117,7 +117,8 @@ class Propose(Base, frozen=True, tag=10):
 class Proposed(Base, frozen=True, tag=11):
     """The reply to Propose: the index at which the leader of ``term`` appended each command.
 
-    Index 0 is a refusal. ``reason`` explains it, and is empty if the receiver is not the leader.
+    Index 0 is a refusal. ``reason`` explains it, and is empty if the replying server is not the
+    leader.
     """
 
     term: Number
@@ -139,14 +140,14 @@ class ReadReply(Base, frozen=True, tag=13):
 
 
 class Note(Base, frozen=True, tag=14):
-    """The sender's latest note (``ReplicatedLog.publish``), and its ``Timeouts.peak_fsync_s``."""
+    """A server's periodic status note (``ReplicatedLog.publish``), with its peak fsync time."""
 
     data: bytes
     fsync_s: Annotated[float, msgspec.Meta(ge=0)] = 0.0
 
 
 class Ask(Base, frozen=True, tag=15):
-    """A direct request (``ReplicatedLog.ask``)."""
+    """An RPC from one server to another, outside the log (``ReplicatedLog.ask``)."""
 
     id: Number
     data: bytes

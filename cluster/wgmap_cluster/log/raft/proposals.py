@@ -38,7 +38,7 @@ class _Pending:
 
 @dataclass(slots=True)
 class _Budget:
-    """The room that the leader has left for uncommitted entries."""
+    """The leader's remaining capacity for uncommitted entries, in entries and in bytes."""
 
     entries: int
     size: int  # bytes of commands
@@ -176,7 +176,7 @@ class Proposals:
             self._core.send(leader, Propose(self._core.term, tuple(items)))
 
     def on_propose(self, name: str, message: Propose) -> None:
-        """Keep a follower's proposals for this tick's ``dispatch``."""
+        """Queue the commands that a follower has forwarded, for ``dispatch`` to append."""
         self._forwarded.append((name, message))
 
     def _append_forwarded(self, name: str, message: Propose) -> None:
@@ -254,7 +254,7 @@ class Proposals:
                 self._complete(request_id, Proposal(Outcome.UNKNOWN, reason="a snapshot covers it"))
 
     def expire(self) -> None:
-        """Complete the proposals whose deadline, with the current extension, has passed."""
+        """Complete the proposals whose deadline has passed, allowing extra time for slow disks."""
         time = now() - self._core.timeouts.extension_s
         for request_id, pending in list(self._pending.items()):
             if pending.deadline >= time:
@@ -274,7 +274,7 @@ class Proposals:
             self._complete(request_id, Proposal(outcome, reason=reason))
 
     def take_completed(self) -> list[tuple[Callback, Proposal]]:
-        """Return and clear the unreported outcomes. Report them only after the tick's fsync."""
+        """Return and clear the outcomes of finished proposals. Report them only after the fsync."""
         completed = self._completed
         self._completed = []
         return completed

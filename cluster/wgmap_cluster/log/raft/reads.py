@@ -73,7 +73,10 @@ class Reads:
         self._queued.append(_Read(deadline, callback))
 
     def on_request(self, name: str, message: ReadRequest) -> None:
-        """Queue a follower's request for the next round, or refuse it."""
+        """Queue a follower's request for a read index until heartbeats confirm this leadership.
+
+        It is refused if this server is not the leader, or has too many such requests.
+        """
         if not self._core.is_leader or len(self._remote) >= self._core.settings.pending_limit:
             self._core.send(name, ReadReply(message.id, _REFUSED))
             return
@@ -91,7 +94,7 @@ class Reads:
             self._confirmed.extend((message.at, read) for read in request.reads)
 
     def tick(self) -> bool:
-        """Advance all reads. Return whether a round has begun, which needs heartbeats now."""
+        """Advance all pending linearizable reads. Return whether heartbeats must be sent now."""
         round_began = False
         if self._core.is_leader:
             round_began = self._begin_round()
@@ -131,7 +134,7 @@ class Reads:
         return True
 
     def _check_rounds(self) -> None:
-        """Finish the rounds that a quorum has confirmed, and abort those of a lost term."""
+        """Release the reads whose heartbeats a quorum has answered; abort those of a lost term."""
         rounds = self._rounds
         self._rounds = []
         for batch in rounds:

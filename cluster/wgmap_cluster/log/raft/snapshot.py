@@ -7,7 +7,7 @@ which PySyncObj ignores (P8).
     file:  "wgmapsn1", then frames
     frame: length u32 | CRC-32 of the data of all frames so far u32 | data
 
-The first frame holds msgpack [version, index, term, members]. Each further frame holds one piece of
+The first frame holds msgpack [version, index, term, members]. Each further frame holds one chunk of
 the state machine, and an empty frame ends the file. Numbers are little-endian.
 """
 
@@ -31,8 +31,8 @@ from wgmap_cluster.log.voters import Member
 _MAGIC = b"wgmapsn1"
 _FRAME_HEADER = struct.Struct("<II")
 _VERSION = 1
-MAX_PIECE_BYTES = 1024 * 1024
-_YIELD_S = 0.0002  # The writer thread sleeps this long after each piece.
+MAX_CHUNK_BYTES = 1024 * 1024
+_YIELD_S = 0.0002  # The writer thread sleeps this long after each chunk.
 Background: TypeAlias = Callable[[Callable[[], None]], Future[None]]  # It starts a job.
 
 
@@ -66,15 +66,15 @@ def _write_frame(file: OutFile, data: bytes, crc: int) -> int:
     return crc
 
 
-def write(file: OutFile, meta: SnapshotMeta, pieces: Iterable[bytes]) -> None:
+def write(file: OutFile, meta: SnapshotMeta, chunks: Iterable[bytes]) -> None:
     """Write and sync a snapshot file. Raises LogError."""
     file.write(_MAGIC)
     crc = _write_frame(file, meta.pack(), 0)
-    for piece in pieces:
-        if not 0 < len(piece) <= MAX_PIECE_BYTES:
-            msg = f"a snapshot piece has {len(piece)} bytes; it must have 1 to {MAX_PIECE_BYTES}"
+    for chunk in chunks:
+        if not 0 < len(chunk) <= MAX_CHUNK_BYTES:
+            msg = f"a snapshot chunk has {len(chunk)} bytes; it must have 1 to {MAX_CHUNK_BYTES}"
             raise LogError(msg)
-        crc = _write_frame(file, piece, crc)
+        crc = _write_frame(file, chunk, crc)
         if threading.current_thread() is not threading.main_thread():
             time.sleep(_YIELD_S)  # Release the GIL, so that the event loop is not starved.
     _write_frame(file, b"", crc)
@@ -100,17 +100,17 @@ class SnapshotReader:
         header = self._file.read(_FRAME_HEADER.size)
         is_complete = len(header) == _FRAME_HEADER.size
         length, crc = _FRAME_HEADER.unpack(header) if is_complete else (0, None)
-        data = self._file.read(length) if length <= MAX_PIECE_BYTES else b""
+        data = self._file.read(length) if length <= MAX_CHUNK_BYTES else b""
         self._crc = zlib.crc32(data, self._crc)
         if len(data) != length or crc != self._crc:
             raise CorruptError(self._path, self._offset, "a broken or missing frame")
         self._offset += _FRAME_HEADER.size + length
         return data
 
-    def pieces(self) -> Iterator[bytes]:
-        """Yield the pieces of the state machine."""
-        while piece := self._read_frame():
-            yield piece
+    def chunks(self) -> Iterator[bytes]:
+        """Yield the serialized state machine, chunk by chunk."""
+        while chunk := self._read_frame():
+            yield chunk
         if self._file.read(1):
             raise CorruptError(self._path, self._offset, "data after the last frame")
 
@@ -122,7 +122,7 @@ def read_meta(disk: Disk, path: Path) -> SnapshotMeta | None:
         return None
     with file:
         reader = SnapshotReader(path, file)
-        for _ in reader.pieces():
+        for _ in reader.chunks():
             pass
         return reader.meta
 
@@ -186,13 +186,13 @@ class SnapshotStore:
         """Whether a snapshot is being written."""
         return self._saving is not None
 
-    def pieces(self) -> Iterator[bytes]:
-        """Yield the pieces of the current snapshot. Raises LogError."""
+    def chunks(self) -> Iterator[bytes]:
+        """Yield the serialized state in the current snapshot, chunk by chunk. Raises LogError."""
         with self.open() as file:
-            yield from SnapshotReader(self.path, file).pieces()
+            yield from SnapshotReader(self.path, file).chunks()
 
     # Writing.
-    def save(self, meta: SnapshotMeta, pieces: Iterable[bytes]) -> None:
+    def save(self, meta: SnapshotMeta, chunks: Iterable[bytes]) -> None:
         """Start writing a snapshot in the background, unless another is being written."""
         if self._saving is not None:
             return
@@ -201,7 +201,7 @@ class SnapshotStore:
         def work() -> None:
             file = self._disk.create(path)
             try:
-                write(file, meta, pieces)
+                write(file, meta, chunks)
             finally:
                 file.close()
 
@@ -294,7 +294,7 @@ class SnapshotStore:
             raise CorruptError(path, 0, "the received snapshot is gone")
         with file:
             reader = SnapshotReader(path, file)
-            incoming.loaded = LoadedSnapshot(reader.meta, machine.load(reader.pieces()))
+            incoming.loaded = LoadedSnapshot(reader.meta, machine.load(reader.chunks()))
 
     def drop_incoming(self) -> None:
         """Stop receiving the current transfer, if any, and close its file."""

@@ -56,11 +56,11 @@ class Timeouts:
 
     @property
     def connection_s(self) -> float:
-        """The silence after which a connection is closed."""
+        """The idle timeout of a connection between Raft servers, in seconds."""
         return self._settings.connection_timeout_s + self.extension_s
 
     def should_lead(self, name: str) -> bool:
-        """Return whether the disk of ``name`` is fit for a leader, and this server's is not."""
+        """Return whether the disk of ``name`` is fast enough to lead, and this server's is not."""
         limit_s = self.election_min_s / _LEADER_FSYNCS_PER_TIMEOUT
         return self._reported_s.get(name, 0.0) < limit_s < self.typical_fsync_s
 

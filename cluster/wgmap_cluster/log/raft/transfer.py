@@ -94,10 +94,11 @@ class LeadershipTransfer:
 class Bridge:
     """Moves leadership to a follower that reaches both the leader and an isolated server.
 
-    A leader needs only a quorum, so it can stay in office although one server never hears it. The
+    A leader needs only a quorum, so it can stay in office although one server cannot reach it. The
     path between these two may be broken, or that server was down when the leader was added and does
-    not know it. The isolated server keeps sending pre-votes, which fail because the others hear the
-    leader. A follower that keeps receiving them asks the leader to transfer leadership to itself.
+    not know it. The isolated server keeps sending pre-votes, which fail because the others reach
+    the leader. A follower that keeps receiving them asks the leader to transfer leadership to
+    itself.
 
     If no server reaches all others, transfers cannot help, so the timeout doubles each time.
     """
@@ -112,7 +113,10 @@ class Bridge:
         self._last_request = float("-inf")
 
     def on_pre_vote(self, name: str) -> None:
-        """Record that ``name`` hears no leader, and request leadership if that has lasted."""
+        """Record a pre-vote from the server ``name``, which cannot reach the leader.
+
+        If these keep coming while this follower does reach the leader, ask to become the leader.
+        """
         core = self._core
         time = now()
         if core.is_leader or name not in core.voters() or not self._elections.is_leader_alive():

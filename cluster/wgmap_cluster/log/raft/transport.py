@@ -15,7 +15,7 @@ change a message, raise MAX_VERSION and send the message only to servers that su
 MIN_VERSION once no supported upgrade starts from an older version.
 
 A server that refuses a member tells it why, in a last frame: ``REFUSAL_PREFIX``, then a ``Refusal``
-in msgpack. Both ends report it in their status. A malformed hello or a stranger gets no reply.
+in msgpack. Both ends report it in their status. A malformed hello or a non-member gets no reply.
 
 Memory is bounded. A server that does not read is disconnected at a backlog of four windows and
 one frame, and at most 16 connections may wait for their hello.
@@ -59,7 +59,7 @@ _BIND_RETRY_S = 0.1
 
 
 class NotAdmittedError(Exception):
-    """A member may not connect, for a reason that it must be told."""
+    """Another Raft server's connection is refused, for a reason that is sent back to it."""
 
     def __init__(self, cause: Cause, server: str) -> None:
         super().__init__(f"{server}: {cause.value}")
@@ -125,7 +125,7 @@ class Transport:
         """Tell the server ``name``, if it is connected, that it was removed, and disconnect it."""
 
     def refusal(self, name: str) -> Refusal | None:  # noqa: ARG002
-        """Return the current refusal between this server and ``name``, by either of them."""
+        """Return why this server or the server ``name`` refuses their connection, or None."""
         return None
 
     def set_members(self, members: tuple[Member, ...]) -> None:
@@ -375,7 +375,7 @@ class MeshTransport(Transport):
             self._refuse(connection, Refusal(Cause.REMOVED, name))
 
     def refusal(self, name: str) -> Refusal | None:
-        """Return the current refusal between this server and ``name``, by either of them."""
+        """Return why this server or the server ``name`` refuses their connection, or None."""
         if name not in self._refusals:
             return None
         refusal, time = self._refusals[name]
@@ -537,7 +537,7 @@ class MeshTransport(Transport):
     def _verify_hello(
         self, connection: _Connection, frame: bytes
     ) -> tuple[str, tuple[int, int], bytes] | None:
-        """Return a hello's name, versions and identity; None if it is invalid or a stranger's."""
+        """Return a hello's name, versions and identity; None if invalid or from a non-member."""
         try:
             magic, versions, name, receiver, identity, *_ = msgpack.unpackb(frame)
         except (ValueError, TypeError, msgpack.UnpackException):

@@ -343,7 +343,10 @@ class WriteAheadLog(LogImage):
         self._file = self._disk.append(self.path)
 
     def _file_blocks(self) -> Iterator[bytes]:
-        """Yield a whole file. The caller adds each block to ``size``, the next batch's offset."""
+        """Yield the bytes of a new write-ahead log file: its header, and then batch by batch.
+
+        The caller must add each block's length to ``size``, which is the next batch's offset.
+        """
         yield _FILE_HEADER.pack(_MAGIC, _VERSION, self.nonce)
         state = [
             _record(_BASE, _INDEX_AND_TERM.pack(self.first, self.first_term)),

@@ -26,9 +26,9 @@ from wgmap.limits.token_bucket import RateLimiter
 from wgmap.net import unix
 
 MAX_HEAD = 8192  # bytes of a request's line and headers
-MAX_CLIENTS = 8  # A further one displaces the oldest.
+MAX_CLIENTS = 8  # A further client evicts the oldest.
 REQUEST_TIMEOUT_S = 5.0  # slower clients are disconnected
-RENDER_RATE = (100_000.0, 1_000_000)  # microseconds of processor time: per second, and burst
+RENDER_RATE = (100_000.0, 1_000_000)  # microseconds of CPU time: per second, and burst
 SOCKET_MODE = 0o660
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 PLAIN = "text/plain; charset=utf-8"
@@ -54,7 +54,7 @@ class MetricsServer:
     def __init__(
         self, listen: Listen, page: Callable[[], Iterable[Metric]], ready: Callable[[], Health]
     ) -> None:
-        """``page`` is called for scrapes, and ``ready`` for each readiness probe."""
+        """Create the HTTP server. It calls ``page`` for metrics, and ``ready`` for readiness."""
         self._listen = listen
         self._page = page
         self._ready = ready
@@ -82,7 +82,10 @@ class MetricsServer:
             await writer.drain()
 
     def _within_budget(self, path: bytes, compute: Callable[[], bytes]) -> bytes:
-        """Return a new answer, or beyond the budget the last: a refusal would hit all clients."""
+        """Compute a path's HTTP response, or repeat the last one if its CPU budget is spent.
+
+        All clients share the budget, so refusing requests would let one client lock out the others.
+        """
         if not self._budget.debt_s(path, now()):
             started_s = time.thread_time()
             self._last_answers[path] = compute()

@@ -1,11 +1,11 @@
-"""Copies chains that the program nft has written, as messages for a table that we own.
+"""Copies chains written by nft into a table that our netlink socket owns (NFT_TABLE_F_OWNER).
 
 nft cannot write into such a table, so the kernel's own encoding is sent back to it. Of a set, only
 the elements at that moment are copied, and its key must not be a concatenation. The kernel refuses
 its own encoding of a statement that changes a TCP option. The numbers are the attributes
 NFTA_CHAIN_*, NFTA_SET_* and NFTA_<EXPRESSION>_* of nf_tables.h.
 
-A copy comes right after its original at the hook, and leaves the records of packets to that.
+A copy comes right after its original at the hook, and omits the rules that only record packets.
 """
 
 from collections import defaultdict
@@ -28,9 +28,9 @@ _ELEMENTS = 3
 def copy_chains(
     connection: Netlink, table: str, rules: Iterable[ListedRule], first_chains: Collection[str]
 ) -> list[Message]:
-    """Return the messages that create some chains of a table, and all chains and sets they use.
+    """Return netlink messages that copy some nftables chains, with all chains and sets they use.
 
-    ``rules`` are those of the whole table. Raises NetworkError, with ENOENT if it is gone.
+    ``rules`` are those of the whole table. Raises NetworkError, with ENOENT if the table is gone.
     """
     by_chain = defaultdict[str, list[ListedRule]](list)
     for rule in rules:
@@ -55,7 +55,7 @@ def _only_records(rule: ListedRule) -> bool:
 
 
 def _names(rule: ListedRule, kind: str, *path: int) -> Iterator[str]:
-    """Yield the name at a path of attributes, from each expression of one kind that has it."""
+    """Yield the chain or set names at an attribute path in a rule's expressions of one kind."""
     for _, expression in iter_attributes(rule.expressions):
         is_of_kind = nested(expression, 1) == f"{kind}\0".encode()
         if is_of_kind and (name := nested(expression, 2, *path)):

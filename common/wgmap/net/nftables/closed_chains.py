@@ -1,4 +1,4 @@
-"""Finds a firewall that forwards nothing by default, and has no rule for an interface.
+"""Finds a firewall's default-deny forward chain that has no rule for a given interface.
 
 This sees the tables of nft and of iptables-nft. The numbers are the attributes NFTA_CHAIN_* and
 NFTA_<EXPRESSION>_* of nf_tables.h.
@@ -15,7 +15,10 @@ _DROP = bytes(4)  # NF_DROP
 
 
 def find(connection: Netlink, interface: str) -> str | None:
-    """Return the family, table and name of such a forward chain. Raises NetworkError."""
+    """Return family, table and name of a default-deny forward chain that omits an interface.
+
+    Raises NetworkError.
+    """
     for family in (Family.INET, Family.IP, Family.IP6):
         for reply in dump(connection, _GET_CHAIN, "", family=family):
             if int.from_bytes(nested(reply, 4, 1)) != Hook.FORWARD:
@@ -37,7 +40,7 @@ def _rejects_all(rule: bytes) -> bool:
 
 
 def _mentions(rules: defaultdict[str, list[bytes]], first_chain: str, interface: str) -> bool:
-    """Return whether a rule of a chain, or of one that it leads to, has an interface's name."""
+    """Return whether a rule of a chain, or of a chain that it jumps to, names the interface."""
     chains = [first_chain]
     for chain in chains:  # The list grows meanwhile.
         for rule in rules[chain]:

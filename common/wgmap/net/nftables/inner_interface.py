@@ -1,8 +1,9 @@
-"""The chains that guard an inner interface: one that carries control tunnels, or the mesh.
+"""The nftables chains that protect the WireGuard interfaces of control and inter-server tunnels.
 
-Inside these tunnels an address proves who speaks, and the far end must reach only the daemon. So
-only the daemon sends into them, only the listed packets come out, nothing is forwarded, and their
-addresses are valid nowhere else. docs/packet-filter.md has the tables.
+Inside these tunnels the source address authenticates the sender, and the far end must reach only
+the daemon. So only the daemon sends into them, only the listed packets are accepted from them,
+nothing is forwarded, and their addresses are dropped on other interfaces.
+docs/internals/packet-filter.md has the tables.
 
 No rule uses ``ct``, because a single one makes Linux track all connections of the host.
 """
@@ -28,15 +29,16 @@ _PING = "icmpv6 type { echo-request, echo-reply }"
 
 
 def base_chain_names(label: str) -> tuple[str, ...]:
-    """Return the base chains of the interface with this label. They have no state."""
-    return label, f"{label}_arrivals", f"{label}_input", f"{label}_output"
+    """Return the names of the stateless base chains that protect the interface with this label."""
+    return label, f"{label}_prerouting", f"{label}_input", f"{label}_output"
 
 
 class InnerInterface(NamedTuple):
-    """An interface to guard. It need not exist yet.
+    """A WireGuard interface for control or inter-server tunnels, which nftables chains protect.
 
-    An agent, a map server and a join may run on one host, and share the ``networks``. So a packet
-    between two other addresses of these is left to the chains of their owner.
+    The interface need not exist yet. An agent, a map server and a join command may run on one host,
+    each with its own interface in the same ``networks``. So these chains ignore packets between two
+    addresses there that are not this interface's.
     """
 
     label: str  # begins the names of its chains
@@ -45,13 +47,13 @@ class InnerInterface(NamedTuple):
     networks: Collection[IPNetwork]  # contain the addresses of all ends
 
     def chains(self, admitted: Iterable[str], from_any_user: Iterable[str] = ()) -> str:
-        """Return all chains. The daemon's user is that of this process.
+        """Return the interface's chains as nft text. The daemon's user is that of this process.
 
         ``admitted`` are matches for the packets that may come out of the tunnels, besides pings.
         ``from_any_user`` are matches for those that may enter them whoever has sent them.
         """
         return (
-            self._arrival_chain()
+            self._prerouting_chain()
             + self._input_chains(admitted)
             + self._forward_chain()
             + self._output_chains(from_any_user)
@@ -61,16 +63,17 @@ class InnerInterface(NamedTuple):
     def _own(self) -> list[IPNetwork]:
         return [host_prefix(address) for address in self.addresses]
 
-    def _arrival_chain(self) -> str:
-        """Drop the tunnels' addresses on other interfaces, and fragments from the tunnels.
+    def _prerouting_chain(self) -> str:
+        """Drop spoofed tunnel addresses on other interfaces, and IP fragments from the tunnels.
 
-        The kernel has one store for the fragments of all senders, so long messages come in parts.
-        Linux applies an ICMP error to the packet that it quotes, wherever the error came from.
+        One sender could fill the kernel's reassembly memory for all, so wgmap splits long messages
+        itself. Addresses quoted in ICMP errors are checked too, because Linux acts on such an error
+        wherever it came from.
         """
         errors = f"{self.label}_errors"
         about_tunnels = quoted_rules("daddr", self.networks, "drop")
         return chain(errors, *DROP_FIRST_FRAGMENTS, *about_tunnels) + base_chain(
-            f"{self.label}_arrivals",
+            f"{self.label}_prerouting",
             "prerouting",
             BEFORE_DEFRAGMENTATION,
             f'iifname "{self.name}" exthdr frag exists drop',
@@ -95,7 +98,7 @@ class InnerInterface(NamedTuple):
         )
 
     def _forward_chain(self) -> str:
-        """Forward nothing: a masqueraded packet would enter a tunnel with our address."""
+        """Drop all forwarding: a masqueraded packet would enter a tunnel with our address."""
         drops = f'iifname "{self.name}" drop', f'oifname "{self.name}" drop'
         return base_chain(
             self.label,
@@ -106,10 +109,10 @@ class InnerInterface(NamedTuple):
         )
 
     def _output_chains(self, from_any_user: Iterable[str]) -> str:
-        """Keep other users out of the tunnels, and the tunnels' packets off other interfaces.
+        """Drop other users' packets into the tunnels, and tunnel addresses leaving on other links.
 
         Loopback counts too. Any user can forge an IPv6 source there, and a service of root would
-        send its answer into a tunnel. The kernel's own packets have no user, and pass.
+        send its answer into a tunnel. The kernel's own packets have no user, and are accepted.
         """
         users = f"{self.label}_users"
         leaks = f"{self.label}_leaks"

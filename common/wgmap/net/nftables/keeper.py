@@ -1,7 +1,7 @@
-"""Tells as soon as the kernel reports that another program has changed one of our tables.
+"""Detects from netlink events that another program has changed one of our nftables tables.
 
-A table that protects must not stay away, so nothing here polls or backs off. Many firewalls begin
-each reload with ``nft flush ruleset``, and some reload several times in a row.
+A missing table leaves the host unprotected, so nothing here polls or backs off. Many firewalls
+begin each reload with ``nft flush ruleset``, and some reload several times in a row.
 """
 
 import asyncio
@@ -14,14 +14,14 @@ from wgmap.net.netlink import NETLINK_NETFILTER, NFTABLES_GROUP
 
 
 class Keeper:
-    """Listens for changes of some tables, in the calling thread's network namespace.
+    """Listens for changes of some nftables tables, in the calling thread's network namespace.
 
     Attributes:
         events: A socket that is readable when ``is_repair_due`` has something to read.
     """
 
     def __init__(self) -> None:
-        """Begin to listen. Raises NetworkError."""
+        """Subscribe to nftables' netlink events. Raises NetworkError."""
         self._names: list[bytes] = []
         self._own_ports: set[int] = set()
         with named_errors("netlink, which needs the kernel module nf_tables"):
@@ -29,7 +29,7 @@ class Keeper:
         self.close = self.events.close
 
     def watch(self, table: str, own_ports: Collection[int] = ()) -> None:
-        """Add a table. Changes by the netlink sockets ``own_ports`` need no repair."""
+        """Watch another table. Changes by the netlink sockets ``own_ports`` need no repair."""
         self._names.append(f"{table}\0".encode())
         self._own_ports.update(own_ports)
 
@@ -54,7 +54,7 @@ class Keeper:
         return event.port not in self._own_ports and any(name in event.body for name in self._names)
 
     async def wait_for_change(self) -> None:
-        """Return when ``is_repair_due``."""
+        """Wait until another program may have changed a watched nftables table."""
         is_due = asyncio.Event()
 
         def read() -> None:

@@ -1,4 +1,4 @@
-"""Limits in the packet filter: for each sender, for all together, and a reserve for quiet ones.
+"""Rate and connection limits in nftables: per sender, in total, and a reserve for quiet senders.
 
 A *meter* is a set in which a rule keeps a token bucket, or a count of connections, for each key.
 ``Meters`` writes such rules and declares their sets, so the two always fit. ``Senders`` say what
@@ -23,43 +23,47 @@ LIST_LENGTH = 256
 
 
 class Rate(NamedTuple):
-    """The size of a token bucket, in packets."""
+    """The rate and burst of an nftables token bucket, in packets."""
 
     per_s: int
     burst: int
 
     @property
     def excess(self) -> str:
-        """The match for the packets beyond this rate."""
+        """The nft expression that matches the packets above this rate."""
         return f"limit rate over {self.per_s}/second burst {self.burst} packets"
 
     @property
     def refill_s(self) -> int:
-        """The time after which an empty bucket is full."""
+        """The seconds in which an empty token bucket refills completely."""
         return ceil(self.burst / self.per_s)
 
 
 class ByteRate(NamedTuple):
-    """Like ``Rate``, in bytes. The burst is a second's worth."""
+    """The rate of an nftables token bucket, in bytes. The burst is one second of traffic."""
 
     per_s: int
     refill_s: int = 1
 
     @property
     def excess(self) -> str:
-        """The match for the packets beyond this rate."""
+        """The nft expression that matches the packets above this rate."""
         return f"limit rate over {self.per_s} bytes/second"
 
 
 class Reserve(NamedTuple):
-    """Packets beyond each sender's rate ``quiet`` share the rate ``busy``. The rest is reserved."""
+    """The two rates by which an nftables rate limit keeps capacity free for low-rate senders.
+
+    All packets that exceed their sender's rate ``quiet`` share the rate ``busy``. The rest of the
+    total limit is thus left for senders below ``quiet``.
+    """
 
     quiet: Rate
     busy: Rate
 
 
 class Senders(NamedTuple):
-    """One kind of senders. It has a meter of its own."""
+    """The key by which an nftables rate limit tells senders apart, such as the IPv4 address."""
 
     key: str  # the expression that tells them apart
     suffix: str = ""  # of the meter's name
@@ -72,34 +76,39 @@ PORT_BLOCKS = (Senders(f"ip saddr . udp sport & {0x10000 - PORTS_PER_BLOCK:#x}",
 
 
 def addresses(ipv6_prefix: int = 128, field: str = "saddr") -> tuple[Senders, Senders]:
-    """Return IPv4 addresses, and IPv6 prefixes of a length. ``field`` is "saddr" or "daddr"."""
+    """Return rate-limit keys per IPv4 address and IPv6 prefix. ``field`` is "saddr" or "daddr"."""
     return Senders(f"ip {field}", "4"), Senders(PrefixSet("", 6, ipv6_prefix).key(field), "6")
 
 
 def prefixes_in(prefix_sets: Iterable[PrefixSet]) -> list[Senders]:
-    """Return the prefixes in some sets of the same table. Other sources have no limit."""
+    """Return rate-limit keys that count all sources within one listed prefix as one sender.
+
+    The prefixes are the elements of these nftables sets. Other sources have no limit.
+    """
     ordered = sorted(prefix_sets)
     return [Senders(each.key("saddr"), str(each.version), each.source_match) for each in ordered]
 
 
 class Meters:
-    """Writes limits. A match counts only the packets that the matches before it have matched.
+    """Generates the nft rules and sets (meters) for per-sender rate limits and connection limits.
 
-    A full meter matches no packet of a further sender.
+    A limit counts only the packets that passed the earlier matches of its rule. When a meter is
+    full, its match is false for any sender that is not in it yet.
     """
 
     def __init__(self, size: int = MAX_SENDERS, suffix: str = "") -> None:
-        """``size`` is the most keys in each meter, and a multiple of SET_SIZE_STEP.
+        """Create a generator of nft limits, whose sets (meters) track up to ``size`` senders each.
 
-        An element keeps the limit with which it was made. So if the limits can change while the
-        table lasts, the ``suffix`` of the meters' names must change with them.
+        ``size`` must be a multiple of SET_SIZE_STEP. A set element keeps the limit with which it
+        was made. So if the limits can change while the table lasts, the ``suffix`` of the sets'
+        names must change with them.
         """
         self._size = size
         self._suffix = suffix
         self._declarations: dict[str, str] = {}
 
     def declarations(self) -> str:
-        """Return the sets and chains that all rules so far need. They may follow those rules."""
+        """Return the nft sets and chains that the rules so far need. They may follow the rules."""
         return "".join(self._declarations.values())
 
     def limit(  # The three levels read best as keywords.
@@ -112,7 +121,7 @@ class Meters:
         total: Rate | None = None,
         verdict: str = "drop",
     ) -> list[str]:
-        """Return the rules that give the ``verdict`` to the packets beyond a limit.
+        """Return the nft rules that apply ``verdict`` to the packets above a rate limit.
 
         The narrowest level comes first, so the excess of one sender uses up nothing of the others.
         """
@@ -126,7 +135,7 @@ class Meters:
         return rules
 
     def limit_networks(self, name: str, rates: Mapping[int, Rate]) -> list[str]:
-        """Return the rules that drop the excess of IPv6 sources. ``rates`` are by prefix length."""
+        """Return the rules that rate-limit IPv6 source prefixes. ``rates`` are by prefix length."""
         rules = []
         for length in sorted(rates, reverse=True):
             networks = PrefixSet(name, 6, length)
@@ -135,29 +144,36 @@ class Meters:
         return rules
 
     def over_rate(self, name: str, key: str, rate: Rate | ByteRate) -> str:
-        """Return the match for the packets of a key beyond a rate."""
+        """Return the nft match for packets above a rate limit per ``key``, such as the source."""
         return f"update {self._declare_buckets(name, key, rate)} {{ {key} {rate.excess} }}"
 
     def within_rate(self, name: str, key: str, rate: Rate) -> str:
-        """Return the match for the other packets. With it, a limit fails closed."""
+        """Return the nft match for packets within a rate limit per ``key``, such as the source.
+
+        If the set of token buckets is full, new keys do not match, so an accept rule fails closed.
+        """
         within = rate.excess.replace(" over", "")
         return f"update {self._declare_buckets(name, key, rate)} {{ {key} {within} }}"
 
     def over_count(self, name: str, key: str, limit: int) -> str:
-        """Return the match for the connections of a key beyond a limit. See ``over_refill``."""
+        """Return the nft match for more than ``limit`` concurrent connections per ``key``."""
         name += self._suffix
         options = f"{_type_of(key)}; size {self._size}; flags dynamic"
         self._declarations[name] = f"set {name} {{ {options}; }}\n"
         return f"add @{name} {{ {key} ct count over {limit} }}"
 
     def over_common_count(self, name: str, key: str | None, limit: int) -> str:
-        """Like ``over_count``, for a high limit. It begins to match a little before that."""
+        """Return the nft match for concurrent connections above a large, shared limit.
+
+        Connections are spread at random over several counters, each with a part of the limit, so
+        the match may begin slightly below it.
+        """
         lists = max(1, limit // LIST_LENGTH)
         choice = f"numgen random mod {lists}"
         return self.over_count(name, f"{key} . {choice}" if key else choice, limit // lists)
 
     def over_refill(self, name: str, key: str, share: int) -> str:
-        """Return the match for the connections that a key opens too fast for its share."""
+        """Return the nft match for new connections above ``share`` per REFILL_S for one ``key``."""
         return self.over_rate(name, key, Rate(max(1, share // REFILL_S), share))
 
     def _for_each(
@@ -169,7 +185,10 @@ class Meters:
         ]
 
     def _declare_buckets(self, name: str, key: str, rate: Rate | ByteRate) -> str:
-        """Declare a meter that forgets only full buckets, so that no sender gains by a pause."""
+        """Declare an nft set with a token bucket per key, and return ``@NAME`` for use in a rule.
+
+        A bucket expires only after it has refilled, so no sender gains tokens by pausing.
+        """
         name += self._suffix
         timeout_s = max(MIN_TIMEOUT_S, rate.refill_s)
         self._declarations[name] = dynamic_set(name, _type_of(key), timeout_s, self._size)

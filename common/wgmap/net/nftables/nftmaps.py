@@ -60,7 +60,7 @@ _ELEMENTS = 3  # NFTA_SET_ELEM_LIST_ELEMENTS
 
 
 class Entry(NamedTuple):
-    """An element of an ``AddressMap``."""
+    """An element of an nftables map from addresses to a number, with its packet counter."""
 
     key: bytes
     number: int
@@ -68,7 +68,7 @@ class Entry(NamedTuple):
 
 
 class AddressMap(NamedTuple):
-    """A map from one address, or from several in a row, to a number.
+    """An nftables map from one IP address, or a concatenation of several, to a number.
 
     The number travels in the packet's priority, since nft cannot print a lookup whose result is
     looked up again.
@@ -80,7 +80,7 @@ class AddressMap(NamedTuple):
     has_counters: bool = True  # one in each element
 
     def create(self) -> Message:
-        """Create the map."""
+        """Return the netlink message that creates the nftables map."""
         key_type = 0
         for _ in range(self.addresses):
             key_type = key_type << _TYPE_BITS | KEY_TYPES[self.version]
@@ -92,22 +92,25 @@ class AddressMap(NamedTuple):
         return _new_set(self.name, options | types)
 
     def look_up(self) -> bytes:
-        """Match a key of the map, and make its number the packet's priority."""
+        """Return nftables expressions that set the packet's ``meta priority`` from this map.
+
+        The key is the address or addresses that the previous expression has loaded.
+        """
         return expression("lookup", {1: self.name, 2: REGISTER, 3: REGISTER}) + STORE_PRIORITY
 
     def add(self, numbers: Mapping[bytes, int]) -> Iterator[Message]:
-        """Add elements. A key that exists must have the same number."""
+        """Return the messages that add map elements. An existing key must keep its number."""
         elements: list[Fields] = [
             {1: {1: key}, 2: {1: _pack(number)}} for key, number in numbers.items()
         ]
         return _change_elements(NEW_ELEMENTS, self.name, elements)
 
     def delete(self, keys: Sequence[bytes]) -> Iterator[Message]:
-        """Delete elements, which must exist."""
+        """Return the messages that delete map elements, which must exist."""
         return _change_elements(DELETE_ELEMENTS, self.name, [{1: {1: key}} for key in keys])
 
     def read(self, connection: Netlink, table: str) -> Iterator[Entry]:
-        """Yield the elements. Raises NetworkError, with ENOENT if there is no such map."""
+        """Yield the map's elements. Raises NetworkError, with ENOENT if the map is missing."""
         for reply in dump(connection, GET_ELEMENTS, table, encode({2: self.name})):
             for _, element in netlink.iter_attributes(netlink.nested(reply, _ELEMENTS)):
                 number = int.from_bytes(netlink.nested(element, 2, 1), sys.byteorder)
@@ -127,7 +130,7 @@ class EndpointSet(NamedTuple):
         return f"set {self.name} {{ type ipv{self.version}_addr . inet_service; }}"
 
     def replace(self, connection: Netlink, table: str, endpoints: Collection[Endpoint]) -> None:
-        """Make the endpoints of its IP version the elements. Raises NetworkError."""
+        """Replace the set's elements with the endpoints of its IP version. Raises NetworkError."""
         wanted = {
             address.packed + _PORT.pack(port)
             for address, port in endpoints
@@ -170,7 +173,7 @@ class PortSet(NamedTuple):
     ranges: tuple[PortRange, ...]  # from ``merge_ranges``, since the kernel refuses overlaps
 
     def create(self) -> Iterator[Message]:
-        """Create the set with its elements, if its rules need one."""
+        """Return the messages that create and fill the port set; a single range needs none."""
         if len(self.ranges) == 1:
             return
         elements: list[Fields] = []
@@ -182,7 +185,10 @@ class PortSet(NamedTuple):
         yield from _change_elements(NEW_ELEMENTS, self.name, elements)
 
     def match(self, load_port: bytes) -> bytes:
-        """Load a port and match it. The set of all ports also matches protocols without ports."""
+        """Return the expressions that load a port and match it against the set.
+
+        The set of all ports also matches protocols without ports.
+        """
         if self.ranges == (_ALL_PORTS,):
             return b""
         if len(self.ranges) == 1:
@@ -196,38 +202,38 @@ class ChainMap(NamedTuple):
     name: str
 
     def create(self) -> Message:
-        """Create the map."""
+        """Return the netlink message that creates the nftables map."""
         types: Fields = {4: _PRIORITY_TYPE, 5: _NUMBER_BYTES, 6: _VERDICT_TYPE}
         options: Fields = {3: _IS_MAP, 13: _KEY_IN_HOST_ORDER}
         return _new_set(self.name, options | types)
 
     def jump(self) -> bytes:
-        """Jump to the chain for the packet's priority."""
+        """Return nftables expressions that jump to the chain mapped to ``meta priority``."""
         lookup = expression("lookup", {1: self.name, 2: REGISTER, 3: VERDICT_REGISTER})
         return LOAD_PRIORITY + lookup
 
     def add(self, number: int, chain: str) -> Iterator[Message]:
-        """Add an element."""
+        """Return the netlink message that maps a number to a chain."""
         element: Fields = {1: {1: _pack(number)}, 2: {2: {1: JUMP, 2: chain}}}
         return _change_elements(NEW_ELEMENTS, self.name, [element])
 
 
 class Meter(NamedTuple):
-    """A token bucket for each address. Beyond ``size`` addresses, further ones have no limit."""
+    """An nftables set with a token bucket per address. Addresses beyond ``size`` have no limit."""
 
     name: str
     version: int
     size: int
-    timeout_s: int  # after which an unused bucket goes
+    timeout_s: int  # after which an unused bucket expires
 
     def create(self) -> Message:
-        """Create the set of the buckets."""
+        """Return the netlink message that creates the dynamic set for the token buckets."""
         key: Fields = {4: KEY_TYPES[self.version], 5: ADDRESS_BYTES[self.version]}
         limits: Fields = {9: {1: self.size}, 11: (1000 * self.timeout_s).to_bytes(8)}
         return _new_set(self.name, {3: _HAS_TIMEOUT | _IS_DYNAMIC} | key | limits)
 
     def is_over(self, packets_per_s: int, burst: int) -> bytes:
-        """Match the packets for which an address's bucket has no token."""
+        """Return the expression that matches packets above the loaded address's rate limit."""
         second = (1).to_bytes(8)
         limit: Fields = {1: packets_per_s.to_bytes(8), 2: second, 3: burst, 5: _OVER}
         fields: Fields = {1: self.name, 3: _UPDATE, 4: REGISTER, 7: {1: "limit", 2: limit}}

@@ -65,7 +65,7 @@ class _Type(IntEnum):
 
 
 class Hook(IntEnum):
-    """The places in the kernel's path of a packet."""
+    """The netfilter hooks to which a base chain can attach."""
 
     PREROUTING = 0
     FORWARD = 2
@@ -87,14 +87,14 @@ class BaseChain(NamedTuple):
 
 
 class End(Enum):
-    """The two ends of a connection's first packet, before any NAT."""
+    """The source or the destination of a connection's original direction, before any NAT."""
 
     SOURCE = "source"
     DESTINATION = "destination"
 
     @property
     def other(self) -> "End":
-        """The opposite end."""
+        """The opposite end of the connection: the destination for the source, and vice versa."""
         return End.DESTINATION if self is End.SOURCE else End.SOURCE
 
 
@@ -140,7 +140,7 @@ _PORTS = {End.SOURCE: _Conntrack.SOURCE_PORT, End.DESTINATION: _Conntrack.DESTIN
 
 
 def encode(fields: Fields) -> bytes:
-    """Encode attributes by their types. Numbers have 32 bits, and a dictionary is nested."""
+    """Encode netlink attributes, keyed by type. Numbers have 32 bits; a dictionary is nested."""
     parts = []
     for kind, value in fields.items():
         if isinstance(value, dict):
@@ -212,12 +212,12 @@ def _verdict(code: int, chain: str = "") -> bytes:
 
 
 def _address(keys: dict[int, _Conntrack], direction: bytes, prefix: IPNetwork) -> bytes:
-    """Load an address of one direction of the connection, cut to the length of a prefix."""
+    """Load an address from a conntrack tuple, masked to the length of a prefix."""
     return _has_version(prefix.version) + _tuple(keys[prefix.version], direction) + _cut_to(prefix)
 
 
 def in_range(low: int, high: int) -> bytes:
-    """Match the port that the former expression has loaded."""
+    """Match if the port that the previous expression has loaded lies in a range."""
     if low == high:
         return _compare(low.to_bytes(2))
     at_least = _compare(low.to_bytes(2), _Compare.AT_LEAST)
@@ -230,7 +230,7 @@ def _in_set(prefix_set: PrefixSet, direction: bytes) -> bytes:
 
 
 def _is_elsewhere(address: int) -> bytes:
-    """Match an address of the packet at which this host's own sockets receive nothing."""
+    """Match a packet whose source or destination is not local to this host, by a FIB lookup."""
     address_type = expression("fib", {1: REGISTER, 2: _FIB_ADDRESS_TYPE, 3: address})
     others = (_compare(struct.pack("=I", each), _Compare.NOT_EQUAL) for each in _RECEIVED_HERE)
     return address_type + b"".join(others)
@@ -273,7 +273,7 @@ def on_interface(hook: Hook, name: str) -> bytes:
 
 
 def has_state(states: int) -> bytes:
-    """Match any of these bits of ``State``."""
+    """Match a packet whose conntrack state has any of these bits of ``State``."""
     masked = _conntrack(_Conntrack.STATE) + _mask(struct.pack("=I", states))
     return masked + _compare(bytes(4), _Compare.NOT_EQUAL)
 
@@ -294,19 +294,19 @@ def is_tcp_with_syn() -> bytes:
 
 
 def has_label(label: int, *, is_set: bool = True) -> bytes:
-    """Match a bit of the connection's labels, from 0 to 127."""
+    """Match a connection by one of its conntrack labels, from 0 to 127."""
     operator = _Compare.NOT_EQUAL if is_set else _Compare.EQUAL
     mask = label_mask(label)
     return _conntrack(_Conntrack.LABELS) + _mask(mask) + _compare(bytes(len(mask)), operator)
 
 
 def set_label(label: int) -> bytes:
-    """Add a label to the connection."""
+    """Set a conntrack label on the packet's connection."""
     return _constant(label_mask(label)) + expression("ct", {2: _Conntrack.LABELS, 4: REGISTER})
 
 
 def log(group: int, prefix: str) -> bytes:
-    """Send a copy of the packet to the reader of a group (``wgmap.net.nflog``)."""
+    """Copy the packet to an NFLOG group (``wgmap.net.nflog``)."""
     return expression("log", {1: group.to_bytes(2), 2: prefix})
 
 
@@ -317,7 +317,10 @@ def load_source(version: int) -> bytes:
 
 
 def load_ends(version: int, ends: Sequence[End]) -> bytes:
-    """Match an IP version, and load the addresses of some ends of the connection as one key."""
+    """Match an IP version, and load the connection's original addresses as one lookup key.
+
+    ``ends`` says which addresses, source or destination, and in which order.
+    """
     words = ADDRESS_BYTES[version] // 4
     loads = (
         _tuple(_ADDRESSES[end][version], _ORIGINAL, _FIRST_WORD_REGISTER + position * words)
@@ -327,7 +330,7 @@ def load_ends(version: int, ends: Sequence[End]) -> bytes:
 
 
 def load_port(end: End) -> bytes:
-    """Load the port of one end of the connection."""
+    """Load the connection's original source or destination port from conntrack."""
     return _tuple(_PORTS[end], _ORIGINAL)
 
 
@@ -337,23 +340,26 @@ def sent_from(prefix: IPNetwork) -> bytes:
 
 
 def routed_to(interface: str) -> bytes:
-    """Match the interface of the route to the packet's destination."""
+    """Match if the route to the packet's destination leaves through an interface."""
     route = expression("fib", {1: REGISTER, 2: _FIB_INTERFACE_NAME, 3: _FIB_BY_DESTINATION})
     return route + _is_interface(interface)
 
 
 def end_has_port(end: End, low: int, high: int) -> bytes:
-    """Match the port of one end of the connection."""
+    """Match the connection's original source or destination port."""
     return load_port(end) + in_range(low, high)
 
 
 def end_is_in(end: End, prefix: IPNetwork) -> bytes:
-    """Match the address of one end of the connection."""
+    """Match if the connection's original source or destination address is in a prefix."""
     return _address(_ADDRESSES[end], _ORIGINAL, prefix) + _compare(prefix.network_address.packed)
 
 
 def end_is_outside(end: End, prefix: IPNetwork) -> bytes:
-    """Match any address of the prefix's family that ``end_is_in`` does not."""
+    """Match if the connection's original source or destination address is outside a prefix.
+
+    The address must have the prefix's IP version.
+    """
     is_other = _compare(prefix.network_address.packed, _Compare.NOT_EQUAL)
     return _address(_ADDRESSES[end], _ORIGINAL, prefix) + is_other
 
@@ -382,7 +388,10 @@ def answered_from_set(prefix_set: PrefixSet) -> bytes:
 
 
 def new_table(*, is_owned: bool = False) -> Message:
-    """Create a table if it is missing. An owned one is out of reach of all other sockets."""
+    """Return the netlink message that creates an nftables table if it is missing.
+
+    With ``is_owned``, only the netlink socket that sends the message can change the table.
+    """
     return Message(_Type.NEW_TABLE, encode({2: _TABLE_OWNER if is_owned else 0}))
 
 
@@ -402,7 +411,7 @@ def new_counter(name: str) -> Message:
 
 
 def new_chain(name: str) -> Message:
-    """Create a chain that other chains lead to."""
+    """Create a regular chain, which has no hook and is the target of jumps."""
     return Message(_Type.NEW_CHAIN, encode({3: name}))
 
 
@@ -435,7 +444,7 @@ def _user_data(comment: str) -> bytes:
 
 
 class ListedRule(NamedTuple):
-    """A rule as the kernel has it."""
+    """An nftables rule as dumped from the kernel."""
 
     chain: str
     expressions: bytes
@@ -462,9 +471,9 @@ def list_rules(
 
 
 def list_chains(connection: Netlink, table: str, family: Family) -> Iterator[list[bytes | None]]:
-    """Yield the CHAIN_FIELDS of each chain of a table. Raises NetworkError.
+    """Yield the raw netlink attributes CHAIN_FIELDS of each chain in a table.
 
-    The kernel sends the chains of all tables of the family.
+    The kernel dumps the chains of all tables, so they are filtered here. Raises NetworkError.
     """
     for reply in dump(connection, _Type.GET_CHAIN, table, family=family):
         attributes = netlink.parse_attributes(reply)
@@ -473,7 +482,7 @@ def list_chains(connection: Netlink, table: str, family: Family) -> Iterator[lis
 
 
 def read_counter(connection: Netlink, table: str) -> int:
-    """Return the packets in all named counters of a table. Raises NetworkError."""
+    """Return the sum of the packets in all named counters of a table. Raises NetworkError."""
     counters = map(netlink.parse_attributes, dump(connection, _Type.GET_OBJECT, table))
     values = (netlink.parse_attributes(counter.get(4, b"")) for counter in counters)
     return sum(int.from_bytes(value.get(2, b"")) for value in values)  # NFTA_COUNTER_PACKETS

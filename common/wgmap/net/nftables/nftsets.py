@@ -55,7 +55,7 @@ class Family(IntEnum):
 
 
 class PrefixSet(NamedTuple):
-    """The set for the prefixes of one group, IP version and length."""
+    """An nftables hash set for prefixes of one IP version and length; ``group`` begins its name."""
 
     group: str
     version: int
@@ -63,7 +63,7 @@ class PrefixSet(NamedTuple):
 
     @classmethod
     def of(cls, group: str, prefix: IPNetwork) -> "PrefixSet":
-        """Return the set of a group that can hold a prefix."""
+        """Return the nftables set in ``group`` for this prefix's IP version and length."""
         return cls(group, prefix.version, prefix.prefixlen)
 
     @property
@@ -92,7 +92,7 @@ class PrefixSet(NamedTuple):
         return f"{self.key('saddr')} @{self.name}"
 
     def key(self, field: str) -> str:
-        """Return the expression for a packet's "saddr" or "daddr", cut to the set's length."""
+        """Return the nft expression for "saddr" or "daddr", masked to the set's prefix length."""
         protocol = "ip" if self.version == 4 else "ip6"
         network = self.first_prefix
         mask = "" if network.num_addresses == 1 else f" & {network.netmask}"
@@ -100,7 +100,7 @@ class PrefixSet(NamedTuple):
 
 
 class Element(NamedTuple):
-    """Whether a prefix shall be in a group."""
+    """A prefix to add to or delete from an nftables set, whose name begins with ``group``."""
 
     group: str
     prefix: IPNetwork
@@ -134,9 +134,9 @@ def commit(connection: Netlink, tables: Mapping[str, Sequence[Message]]) -> None
 
 
 def update(connection: Netlink, table: str, elements: Sequence[Element]) -> None:
-    """Add and delete elements of an inet table. Idempotent. Raises NetworkError.
+    """Add prefixes to, and delete them from, the sets of an nftables table. Idempotent.
 
-    The table and the sets are created if they are missing.
+    The table (family inet) and the sets are created if they are missing. Raises NetworkError.
     """
     for start in range(0, len(elements), MAX_BATCH):
         batch = elements[start : start + MAX_BATCH]
@@ -225,7 +225,7 @@ def dump(
 def get(
     connection: Netlink, kind: int, table: str, selector: bytes = b"", family: Family = Family.INET
 ) -> netlink.Attributes:
-    """Return the attributes of one object. Raises NetworkError, with ENOENT if it is missing."""
+    """Return an nftables object's attributes. Raises NetworkError, with ENOENT if missing."""
     attributes = string_attribute(_NFTA_TABLE, table) + selector
     (reply,) = connection.ask(_request(kind, netlink.NLM_F_ACK, attributes, family))
     return netlink.parse_attributes(reply, _NFGENMSG.size)

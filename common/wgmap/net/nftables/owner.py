@@ -1,8 +1,9 @@
-"""The owner of a table in a process: its sockets, its keeper, its twin and its last repair.
+"""Keeps an nftables table in place against flushes: by repairs, and by a socket-owned copy.
 
-A table has up to two copies (ADR 25). The *lasting* one stays while no daemon runs, but any program
-can flush it. Its *twin* is owned by one of our sockets, so no flush removes it, but it ends with
-that socket. So a daemon repairs the lasting table at once, and a last time before it stops.
+A table has up to two copies (ADR 25). The *lasting* (persistent) one stays while no daemon runs,
+but any program can flush it. Its *twin* is owned by one of our sockets, so no flush removes it, but
+it ends with that socket. So a daemon repairs the lasting table at once, and a last time before it
+stops.
 
 The subclasses supply the content: ``text_rules.Rules`` and ``twin_tables.TwinTables``.
 """
@@ -25,12 +26,12 @@ REPAIR_FAILED = "firewall rules cannot be set"  # in the log
 
 
 def owned_name(table: str) -> str:
-    """Return the name of a lasting table's owned twin."""
+    """Return the name of an nftables table's twin: the socket-owned copy that no flush removes."""
     return f"{table}_owned"
 
 
 class TableOwner:
-    """A table in the network namespace of the thread that creates this object.
+    """Manages one nftables table and its socket-owned twin, in the creating thread's namespace.
 
     Attributes:
         name: The name of the lasting table.
@@ -40,9 +41,10 @@ class TableOwner:
     """
 
     def __init__(self, name: str, *, beside: "TableOwner | None" = None) -> None:
-        """Open the sockets. No table is changed yet. Raises NetworkError.
+        """Open the netlink sockets for managing an nftables table, without changing it yet.
 
-        A table ``beside`` another one shares that one's keeper and repair, and closes with it.
+        With ``beside``, this table shares the change listener and the repair of that other table,
+        and is closed with it. Raises NetworkError.
         """
         self.name = name
         self.owned_name = owned_name(name)
@@ -61,16 +63,16 @@ class TableOwner:
             beside.resources.callback(self.close)
 
     def close(self) -> None:
-        """Close the sockets. The twin ends with them, and the lasting table stays."""
+        """Close the netlink sockets. The table stays; the kernel removes its socket-owned copy."""
         self.resources.close()
 
     async def keep(
         self, repair: Callable[[], Awaitable[None]], warn: Callable[..., None]
     ) -> NoReturn:
-        """Call ``repair`` after each change by another program, and again until it succeeds.
+        """Call ``repair`` whenever another program changes the nftables table; retry on failure.
 
-        It must compare before it writes, because the program nft counts as another program.
-        ``warn`` is the ``warning`` of a log, and gets each NetworkError.
+        ``repair`` must write only if the table differs, because our own runs of nft also count as
+        changes by another program. ``warn`` is a log's ``warning``, and gets each NetworkError.
         """
 
         async def try_repair() -> bool:
@@ -89,16 +91,17 @@ class TableOwner:
             await asyncio.sleep(PAUSE_S)
 
     async def repair_before_stop(self) -> None:
-        """Call the repair of ``keep`` once more, since a flush a moment ago would outlast us."""
+        """Repair the table once more at shutdown, or a recent flush would outlast the daemon."""
         if self._repair:
             await self._repair()
 
     def _replace_twin(
         self, connection: Netlink, content: Sequence[Message], lasting: Sequence[Message] = ()
     ) -> None:
-        """Write the twin anew, or remove it if it has no content. Raises NetworkError.
+        """Replace the socket-owned copy of the table, or remove it if empty. Raises NetworkError.
 
-        ``connection`` owns the twin. The same transaction changes the ``lasting`` table.
+        ``connection`` owns the copy. The same transaction applies the messages ``lasting`` to the
+        persistent table.
         """
         twin = nftrules.delete_table(is_owned=True) if content or self._has_twin else []
         if content:

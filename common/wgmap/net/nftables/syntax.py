@@ -32,7 +32,7 @@ _QUOTED_AT = {"saddr": {4: 160, 6: 128}, "daddr": {4: 192, 6: 256}}  # bits into
 
 
 def chain(name: str, *rules: str) -> str:
-    """Return a chain that other chains lead to."""
+    """Return the nft text of a regular chain, which has no hook and is the target of jumps."""
     return "\n".join((f"chain {name} {{", *rules, "}", ""))
 
 
@@ -45,7 +45,7 @@ def base_chain(  # They are the properties of a chain.
     kind: str = "filter",
     policy: str = "accept",
 ) -> str:
-    """Return a chain that sees all packets at a hook.
+    """Return the nft text of a base chain, which sees all packets at a netfilter hook.
 
     ``comment`` tells the reader of ``nft list ruleset`` what it does, in at most 127 characters.
     """
@@ -54,12 +54,12 @@ def base_chain(  # They are the properties of a chain.
 
 
 def interfaces(*names: str) -> str:
-    """Return the set of some interfaces, for ``iifname`` or ``oifname``."""
+    """Return an anonymous nft set of interface names, for ``iifname`` or ``oifname``."""
     return "{ " + ", ".join(f'"{name}"' for name in names) + " }"
 
 
 def address_rules(field: str, prefixes: Collection[IPNetwork], verdict: str) -> list[str]:
-    """Return a rule for each IP version of the prefixes. ``field`` is "saddr" or "daddr"."""
+    """Return nft rules that match prefixes, one per IP version. ``field`` is "saddr" or "daddr"."""
     rules = []
     for version, family in FAMILIES.items():
         same_version: list[Any] = [prefix for prefix in prefixes if prefix.version == version]
@@ -70,7 +70,10 @@ def address_rules(field: str, prefixes: Collection[IPNetwork], verdict: str) -> 
 
 
 def quoted_rules(field: str, prefixes: Collection[IPNetwork], verdict: str) -> list[str]:
-    """Like ``address_rules``, for the header that an ICMP error quotes (RFC 792, RFC 4443)."""
+    """Return nft rules that match prefixes in the header that an ICMP error quotes.
+
+    The arguments are those of ``address_rules``. See RFC 792 and RFC 4443.
+    """
     rules = []
     for prefix in prefixes:
         start = _QUOTED_AT[field][prefix.version]
@@ -86,7 +89,7 @@ def quoted_rules(field: str, prefixes: Collection[IPNetwork], verdict: str) -> l
 
 
 def dynamic_set(name: str, key: str, timeout_s: int, size: int = MAX_SENDERS) -> str:
-    """Return a set that rules fill, and whose elements expire. ``key`` is its type or typeof."""
+    """Declare an nft set that rules fill and whose elements expire. ``key``: its type or typeof."""
     return f"set {name} {{ {key}; size {size}; flags dynamic, timeout; timeout {timeout_s}s; }}\n"
 
 

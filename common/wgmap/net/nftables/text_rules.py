@@ -1,7 +1,7 @@
-"""Rules that follow a configuration. They are text, which the program nft writes.
+"""Writes, compares and repairs nftables rules that are given as text, with the program nft.
 
-Chains that confine somebody are copied into an owned twin of their table, which no flush removes.
-It ends with our socket, and then the table itself goes on alone (see ``owner``).
+Chains that restrict access are copied into a socket-owned twin of their table, which no flush
+removes. The twin disappears with our socket, and the table itself stays (see ``owner``).
 """
 
 import errno
@@ -21,15 +21,16 @@ _TWINNED = "# twinned:"  # a comment to nft
 
 
 def twinned(*chains: str) -> str:
-    """Return the line by which the text of an inet table asks for a twin of these base chains.
+    """Return the comment line that marks base chains for copying into the socket-owned twin table.
 
-    Packets pass both copies, so these chains and their sets must have no state.
+    It belongs in the text of an inet table. Packets traverse both copies, so these chains and their
+    sets must be stateless.
     """
     return f"{_TWINNED} {' '.join(chains)}\n"
 
 
 class Rules(TableOwner):
-    """The rules of a table. The program nft writes them. Methods raise NetworkError."""
+    """The rules of one nftables table, written by running nft. Methods raise NetworkError."""
 
     def __init__(
         self,
@@ -39,7 +40,10 @@ class Rules(TableOwner):
         *,
         beside: TableOwner | None = None,
     ) -> None:
-        """See ``TableOwner``. ``modules`` names the kernel modules of the rules, for errors."""
+        """Open the netlink sockets for managing the nftables table ``name``, as ``TableOwner``.
+
+        ``modules`` names the kernel modules that the rules need, for error messages.
+        """
         super().__init__(name, beside=beside)
         self._modules = modules
         self._family = family
@@ -48,7 +52,10 @@ class Rules(TableOwner):
         self._written: tuple[list[nftrules.ListedRule], str] = [], ""
 
     def read_rules(self) -> str | None:
-        """Return the text of the last ``write_rules``, OTHER_RULES if they differ, or None."""
+        """Return the nft text that we last wrote, if the kernel's table still has those rules.
+
+        Returns OTHER_RULES if the table differs, and None if it and its socket-owned copy are gone.
+        """
         current = self._list_rules()
         if not current:
             return OTHER_RULES if self._has_twin else None  # Only a write removes the twin.
@@ -59,7 +66,7 @@ class Rules(TableOwner):
         return None
 
     def write_rules(self, text: str | None) -> None:
-        """Replace all rules in one transaction, and keep the elements; None removes the table."""
+        """Replace the table's rules atomically, keeping set elements; None removes the table."""
         if text is None:
             self._run_nft(f"{self._table}\ndelete {self._table}\n")
             self._write_twin([])
@@ -80,7 +87,7 @@ class Rules(TableOwner):
         self._written = rules, text
 
     def repair_rules(self, text: str | None) -> None:
-        """Call ``write_rules``, unless the table has these rules already."""
+        """Write these rules to the nftables table, unless it has them already."""
         if self.read_rules() != text:
             self.write_rules(text)
 
@@ -98,7 +105,10 @@ class Rules(TableOwner):
         self._run_nft(f"{table}\ndelete {table}\n{table} {{\n{text}\n}}\n")
 
     def _copy_twinned(self, text: str, rules: list[nftrules.ListedRule]) -> list[Message] | None:
-        """Return the twin's content, or None if the table is gone again and awaits its repair."""
+        """Return netlink messages that copy the marked chains into the table's flush-proof copy.
+
+        Returns None if another program has deleted the table since we wrote it.
+        """
         names, _, _ = text.partition(_TWINNED)[2].partition("\n")
         chains = sorted({rule.chain for rule in rules}.intersection(names.split()))
         with suppress_errno(errno.ENOENT):
@@ -106,7 +116,7 @@ class Rules(TableOwner):
         return None
 
     def _write_twin(self, content: list[Message]) -> None:
-        """Like ``_replace_twin``, if the kernel has owned tables."""
+        """Replace the socket-owned twin table, if the kernel supports owned tables."""
         if not (content or self._has_twin):
             return
         name = self.owned_name
@@ -149,12 +159,16 @@ class Rules(TableOwner):
 
 
 class WholeTable(Rules):
-    """A table whose elements need not last: it is compared with its chains, and written anew."""
+    """An nftables table without set elements to preserve, which a repair recreates entirely."""
 
     _written_chains: list[list[bytes | None]] | None = None
 
     def read_rules(self) -> str | None:
-        """Like ``Rules.read_rules``; a further chain, or another policy, is a difference too."""
+        """Return the nft text that we last wrote, if the table's rules and chains are unchanged.
+
+        Returns OTHER_RULES if they differ, even by an empty chain or a chain's default policy, and
+        None if the table and its socket-owned copy are gone.
+        """
         text = super().read_rules()
         return text if text is None or self._list_chains() == self._written_chains else OTHER_RULES
 

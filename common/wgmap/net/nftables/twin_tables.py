@@ -1,4 +1,4 @@
-"""A filter that is written through netlink, and whose twin equals the whole table (ADR 25)."""
+"""A packet filter written over netlink to two equal tables, one of them flush-proof (ADR 25)."""
 
 from collections.abc import Callable, Iterable, Sequence
 
@@ -11,26 +11,29 @@ COUNT_DENIED = nftrules.count(_COUNTER)
 
 
 class TwinTables(TableOwner):
-    """The base of a filter of access rules. Methods raise NetworkError."""
+    """Base class of ACL filters: an nftables table, and a copy of it that no flush removes.
+
+    The copy (twin) is owned by our netlink socket. Methods raise NetworkError.
+    """
 
     def __init__(self, name: str, *, beside: TableOwner | None = None) -> None:
-        """See ``TableOwner``."""
+        """Open the netlink sockets for managing the nftables table ``name``, as ``TableOwner``."""
         super().__init__(name, beside=beside)
         self._writer.set_send_buffer(SEND_BUFFER_BYTES)
         self._denied_before = 0  # in tables that were replaced since
 
     def count_denied(self) -> int:
-        """Return the number of packets that have passed COUNT_DENIED since this object was made."""
+        """Return the number of packets that the ACL has denied since this object was created."""
         if not self._has_twin:
             return self._denied_before
         return self._denied_before + nftrules.read_counter(self._writer, self.owned_name)
 
     def is_in_force(self) -> bool:
-        """Return whether there is a table, of this run or of a former one."""
+        """Return whether the filter's nftables table exists, from this run or an earlier one."""
         return self._has_twin or any(nftrules.list_rules(self._writer, self.name))
 
     def remove(self) -> None:
-        """Remove the tables, if there are any."""
+        """Remove the ACL filter's nftables table and its socket-owned copy, if they exist."""
         denied = self.count_denied()
         self._replace_twin(self._writer, [], lasting=nftrules.delete_table())
         self._denied_before = denied
@@ -38,7 +41,7 @@ class TwinTables(TableOwner):
     def _replace(
         self, content: Sequence[Message], hooks: Callable[[int], Iterable[Message]]
     ) -> None:
-        """Replace both tables in one transaction.
+        """Replace the nftables table and its socket-owned copy in one transaction.
 
         ``hooks`` yields the base chains of one table, given the offset of their priorities.
         """
@@ -50,5 +53,5 @@ class TwinTables(TableOwner):
         self._denied_before = denied
 
     def _change(self, messages: Sequence[Message]) -> None:
-        """Change both tables in one transaction."""
+        """Apply the same changes to the nftables table and its socket-owned copy, atomically."""
         nftsets.commit(self._writer, {self.name: messages, self.owned_name: messages})

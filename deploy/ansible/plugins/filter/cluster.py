@@ -55,7 +55,7 @@ def trouble(
     expected: Mapping[str, str] | None = None,
     only: str | None = None,
 ) -> list[str]:
-    """Return one sentence for each problem of the cluster."""
+    """Return one message for each health problem in the output of ``wgmap status --json``."""
     try:
         status = json.loads(text)
         servers = status["servers"]

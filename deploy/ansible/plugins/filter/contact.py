@@ -34,7 +34,7 @@ SERVER_KEYS = ("name", "control_key", "endpoint", "other_endpoints", "control_ad
 
 
 def contact(results: list[dict[str, Any]]) -> dict[str, Any]:
-    """Return the first host that knows a leader, and the names of the cluster's servers."""
+    """Return the first map server that reports a leader, and the names of all servers."""
     for result in results:
         if result.get("rc") == 0:
             servers = json.loads(result["stdout"])["servers"]
@@ -44,7 +44,7 @@ def contact(results: list[dict[str, Any]]) -> dict[str, Any]:
 
 
 def server_entries(answers: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Return the entries ``[[server]]`` of agent.toml, from the first of such results."""
+    """Return the ``[[server]]`` entries of agent.toml, from the first usable server list."""
     servers = json.loads(answers[0]["stdout"])["servers"] if answers else []
     return [
         {key: server[key] for key in SERVER_KEYS if server.get(key)}

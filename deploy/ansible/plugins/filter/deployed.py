@@ -1,8 +1,8 @@
-"""A filter that keeps a deployment from undoing what somebody has set in the cluster by command.
+"""A filter that keeps a deployment from undoing manual changes to the cluster.
 
 It follows the rule of the module ``settings``. A value that differs from the inventory is changed
-only if the last deployment has set it. Otherwise it stays if the inventory says nothing about it,
-and stops the hosts concerned if the inventory says something else. ``_Merge.settle`` is that rule.
+only if the last deployment set it. Otherwise it is kept if the inventory leaves it unset, and fails
+the hosts concerned if the inventory has another value. ``_Merge.merge_values`` is that rule.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ _value:
     - C(agents) are those that may go on, with the values that stay, and C(members) those of them
       that the inventory puts into a group. C(conflicts) has a sentence by TENANT/NAME of each host
       that must stop, C(kept) sentences on the values that stay, by the same key, C(suspended)
-      lists the hosts that cannot join now, and
+      lists those of the agents that cannot join now, and
       C(deployed) is what the next deployment must know.
   type: dict
 """
@@ -63,7 +63,10 @@ Row = dict[str, Any]
 
 
 class _Merge:
-    """The values of one host, and of its group and its tenant."""
+    """A three-way merge of inventory, cluster and last deployment, for one host.
+
+    It covers the values of the host's peer, group and tenant.
+    """
 
     def __init__(self, deployed: dict[str, Row], *, overwrite: bool) -> None:
         self._deployed = deployed
@@ -72,15 +75,16 @@ class _Merge:
         self.kept: list[str] = []
         self.record: dict[str, Row] = {}
 
-    def settle(self, subject: str, prefix: str, wanted: Row, current: Row | None) -> Row:
-        """Return the values that ``subject`` shall have. It has ``current``, unless it is new.
+    def merge_values(self, subject: str, prefix: str, wanted: Row, current: Row | None) -> Row:
+        """Merge the inventory's values for ``subject`` with the cluster's, and record conflicts.
 
-        An empty or false value says nothing. ``prefix`` and a key make the name of a variable.
+        ``current`` is None for a new subject. An empty or false value counts as unset. ``prefix``
+        and a key form the name of an inventory variable.
         """
         last = self._deployed.get(subject, {})
         canonical = {key: _canonical(key, value) for key, value in wanted.items()}
-        withdrawn = [pair for pair in last.get("withdrawn", []) if canonical[pair[0]] != pair[1]]
-        withdrawn += [[key, last[key]] for key in wanted if last.get(key) and not wanted[key]]
+        former = last.get("withdrawn", []) + [[key, last[key]] for key in wanted if last.get(key)]
+        withdrawn = [[key, value] for key, value in former if value != canonical[key]]
         self.record[subject] = last | canonical | {"withdrawn": withdrawn}
         result = dict(wanted)
         for key, value in (current or {}).items():
@@ -89,8 +93,8 @@ class _Merge:
                 continue
             variable = VARIABLES.get(prefix + key, prefix + key)
             shown = "another policy" if key == "policy" and value else value or "none"
-            # A restore brings back what a deployment has withdrawn, and that must not pass for a
-            # command's work. Without a record, any value may be such a one.
+            # A restore brings back values that a deployment has withdrawn, and those must not count
+            # as manual changes. Without a record, any value may be such a one.
             if not wanted[key] and last and [key, found] not in withdrawn:
                 result[key] = value
                 self.kept.append(f"{variable} is not set, so {subject} keeps {shown}")
@@ -105,15 +109,15 @@ class _Merge:
         return bool(self._deployed.get(subject, {}).get("has_joined"))
 
     def knows(self, subject: str) -> bool:
-        """Return whether a deployment has set values of ``subject``."""
+        """Return whether an earlier deployment recorded values for this peer, group or tenant."""
         return subject in self._deployed
 
-    def was_silent(self, subject: str, key: str) -> bool:
-        """Return whether the last deployment has left this value to the cluster."""
+    def was_unset(self, subject: str, key: str) -> bool:
+        """Return whether the inventory left this value unset in the last deployment."""
         return self.knows(subject) and not self._deployed[subject][key]
 
     def refuse(self, reason: str) -> None:
-        """Stop the host, unless the inventory shall win."""
+        """Record a conflict that fails the host, unless ``common_overwrite`` is set."""
         if not self._overwrite:
             self.conflicts.append(reason)
 
@@ -121,7 +125,7 @@ class _Merge:
 def keep_changes(
     agents: list[Row], cluster: Row, deployed: dict[str, Row], *, overwrite: bool = False
 ) -> Row:
-    """Return the agents that may go on, those that must not, and the record of this deployment."""
+    """Return the agents to deploy, those with conflicts, and the record of this deployment."""
     tenants = {row["name"]: row for row in cluster["tenants"]}
     peers = {(row["tenant"], row["name"].lower()): row for row in cluster["peers"]}
     groups = {(row["tenant"], row["name"].lower()): row for row in cluster["groups"]}
@@ -133,65 +137,72 @@ def keep_changes(
         tenant = agent["tenant"]
         peer = peers.get((tenant, name.lower()))
         merge = _Merge(deployed, overwrite=overwrite)
-        # The host's own word is not enough: its root could hide that it has joined.
-        has_joined = agent["control_key"] or merge.has_joined(f"peer {tenant}/{name}")
-        was_moved = (name.lower(), agent["control_key"]) in identities  # `enrolment` says so.
-        if peer is None and has_joined and not was_moved:
+        # A host's root user chooses the key that it reports. So the key can stop the host, but
+        # never overrules the record. `enrolment` stops a host with a key of another tenant.
+        has_unknown_key = (
+            agent["control_key"] and (name.lower(), agent["control_key"]) not in identities
+        )
+        if peer is None and (merge.has_joined(f"peer {tenant}/{name}") or has_unknown_key):
             merge.refuse(
                 f"agent_name: {name} had joined, but its peer was deleted, or a restore has lost it"
             )
-        _settle_tenant(merge, agent, tenants.get(tenant), cluster["policies"].get(tenant, ""))
-        settled = _settle_peer(merge, agent, peer)
-        group = _settle_group(merge, agent, groups.get((tenant, agent["group"]["name"].lower())))
+        _merge_tenant(merge, agent, tenants.get(tenant), cluster["policies"].get(tenant, ""))
+        merged_values = _merge_peer(merge, agent, peer)
+        group = _merge_group(merge, agent, groups.get((tenant, agent["group"]["name"].lower())))
         if merge.conflicts:
             result["conflicts"][f"{tenant}/{name}"] = f"{'; '.join(merge.conflicts)}. {ADVICE}"
-        elif not agent["control_key"] and _is_suspended(tenants.get(tenant), peer):
-            result["suspended"].append(f"{tenant}/{name}")
         else:
+            if not agent["control_key"] and _is_suspended(tenants.get(tenant), peer):
+                result["suspended"].append(f"{tenant}/{name}")
             record |= merge.record
             result["kept"] |= {f"{tenant}/{name}": merge.kept} if merge.kept else {}
-            result["agents"].append(settled)
+            result["agents"].append(merged_values)
             result["members"] += [agent | {"group": group}] if group else []
     return result | {"deployed": record}
+
+
+def joined_peers(peers: list[Row], deployed: dict[str, Row]) -> dict[str, Row]:
+    """Return the additions to the deployment record for its peers that the cluster lists."""
+    listed = {f"peer {row['tenant']}/{row['name']}".lower() for row in peers}
+    return {subject: {"has_joined": True} for subject in deployed if subject.lower() in listed}
 
 
 def _is_suspended(*rows: Row | None) -> bool:
     return any(row and row["suspended"] for row in rows)
 
 
-def _settle_tenant(merge: _Merge, agent: Row, row: Row | None, policy: str) -> None:
+def _merge_tenant(merge: _Merge, agent: Row, row: Row | None, policy: str) -> None:
     wanted = {"overlay": agent["overlay"], "domain": agent["domain"]}
-    # What a tenant only inherits, nobody has set.
+    # Values that a tenant only inherits are not manual changes.
     current = {"overlay": row["overlay"]} if row and row["own_overlay"] else {}
     current |= {"domain": row["domain"]} if row and row["domain"] else {}
-    merge.settle(f"tenant {agent['tenant']}", "agent_", wanted, current)
+    merge.merge_values(f"tenant {agent['tenant']}", "agent_", wanted, current)
     if agent["policy"]:
         subject = f"the policy of tenant {agent['tenant']}"
         was_set = row is not None and (policy or merge.knows(subject))
         wanted = {"policy": agent["policy_text"] or " "}
-        merge.settle(subject, "agent_", wanted, {"policy": policy} if was_set else None)
+        merge.merge_values(subject, "agent_", wanted, {"policy": policy} if was_set else None)
 
 
-def _settle_peer(merge: _Merge, agent: Row, peer: Row | None) -> Row:
+def _merge_peer(merge: _Merge, agent: Row, peer: Row | None) -> Row:
     wanted = {key: agent[key] for key in PEER_KEYS} | {"group": agent["group"]["name"]}
     subject = f"peer {agent['tenant']}/{agent['name']}"
     current = None
     # A host can join under any free name, so only its key shows that the values are its own.
     if peer is not None and not peer["revoked"] and peer["control_key"] == agent["control_key"]:
         current = {key: peer[key] for key in PEER_KEYS} | {"group": peer["group"] or ""}
-        is_from_pool = merge.was_silent(subject, "prefixes") and all(
+        is_from_pool = merge.was_unset(subject, "prefixes") and all(
             map(_is_address, peer["prefixes"])
         )
         if is_from_pool or not agent["prefixes"]:  # A peer cannot be without prefixes.
             del current["prefixes"]
-    values = merge.settle(subject, "agent_", wanted, current)
-    merge.record[subject]["has_joined"] = current is not None or (
-        peer is not None and merge.has_joined(subject)
-    )
+    values = merge.merge_values(subject, "agent_", wanted, current)
+    # Without a peer, a host that had joined has a conflict, so only `overwrite` records False.
+    merge.record[subject]["has_joined"] = peer is not None
     return agent | values | {"group": agent["group"] | {"name": values["group"]}}
 
 
-def _settle_group(merge: _Merge, agent: Row, row: Row | None) -> Row | None:
+def _merge_group(merge: _Merge, agent: Row, row: Row | None) -> Row | None:
     group = agent["group"]
     if not group["name"]:
         return None
@@ -205,7 +216,7 @@ def _settle_group(merge: _Merge, agent: Row, row: Row | None) -> Row | None:
         }
     subject = f"group {agent['tenant']}/{group['name']}"
     wanted = {key: group[key] for key in GROUP_KEYS}
-    return group | merge.settle(subject, "agent_group_", wanted, current)
+    return group | merge.merge_values(subject, "agent_group_", wanted, current)
 
 
 def _without_gateway_addresses(prefixes: list[str], wanted: list[str]) -> list[str]:
@@ -221,7 +232,7 @@ def _is_address(prefix: str) -> bool:
 
 
 def _canonical(key: str, value: Any) -> Any:
-    """Return a value in one spelling, which JSON keeps."""
+    """Return a value in a canonical form that survives a round trip through JSON."""
     if key in ("prefixes", "allowed_endpoints", "overlay"):
         return sorted({str(ipaddress.ip_network(prefix)) for prefix in value})
     if key == "policy":
@@ -237,4 +248,4 @@ class FilterModule:
 
     def filters(self) -> dict[str, Any]:
         """Return the filters by name."""
-        return {"keep_changes": keep_changes}
+        return {"keep_changes": keep_changes, "joined_peers": joined_peers}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 import json
+import shlex
 from typing import Any
 
 DOCUMENTATION = """
@@ -77,10 +78,12 @@ def enrolment(agents: list[dict[str, Any]], known: str, tenants: str = "[]") -> 
             stopped[f"{tenant}/{name}"] = f"{name}: {reason}"
         elif peer is None:
             prefixes = _repeat_option("--prefix", agent["prefixes"])
+            endpoints = _repeat_option("--allowed-endpoint", agent["allowed_endpoints"])
             tags = _repeat_option("--tag", agent["tags"])
             group = ["--group", agent["group"]["name"]] if agent["group"]["name"] else []
             exit_node = ["--exit"] if agent["exit"] else []
-            invitations[f"{tenant}/{name}"] = [*selection, *prefixes, *tags, *group, *exit_node]
+            settings = [*prefixes, *endpoints, *tags, *group, *exit_node]
+            invitations[f"{tenant}/{name}"] = [*selection, *settings]
         else:
             if not agent["control_key"]:  # the machine was reinstalled
                 invitations[f"{tenant}/{name}"] = [*selection, "--replace"]
@@ -106,10 +109,27 @@ def tenant_option(arguments: list[str]) -> str:
     return arguments[arguments.index("--tenant") + 1]
 
 
+def refusals(results: list[dict[str, Any]]) -> dict[str, str]:
+    """Return a sentence for each tenant in which a ``wgmap`` command has failed.
+
+    ``results`` are those of Ansible's module ``command``. A skipped command has no exit code.
+    """
+    sentences: dict[str, str] = {}
+    for result in results:
+        if result.get("rc", 0) != 0:
+            # Ansible gives a string and a message if it could not run the command to its end.
+            command = result["cmd"]
+            argv = shlex.split(command) if isinstance(command, str) else command
+            reason = result["stderr"] or result["msg"]
+            tenant = argv[3] if argv[1] == "tenant" else tenant_option(argv)
+            sentences.setdefault(tenant, f"`{' '.join(argv)}` has failed: {reason}")
+    return sentences
+
+
 def _tenants(
     agents: list[dict[str, Any]], rows: dict[str, dict[str, Any]]
 ) -> tuple[list[list[str]], list[str]]:
-    """Return the arguments of ``wgmap tenant``, and a sentence for each host that disagrees."""
+    """Return the ``wgmap tenant`` commands to run, and an error for each conflicting host."""
     firsts: dict[str, dict[str, Any]] = {}  # by tenant
     disagreements = []
     for agent in agents:
@@ -135,7 +155,7 @@ def _tenants(
 
 
 def _differences(agent: dict[str, Any], other: dict[str, Any]) -> list[str]:
-    """Return the settings of an agent's tenant in which another agent or a tenant differs."""
+    """Return the tenant settings in which an agent differs from another agent or the cluster."""
     is_equal = {
         "overlay": _by_family(agent["overlay"]) == _by_family(other["overlay"]),
         "domain": agent["domain"] == (other["domain"] or DEFAULT_DOMAIN),
@@ -147,7 +167,7 @@ def _differences(agent: dict[str, Any], other: dict[str, Any]) -> list[str]:
 def _policies(
     agents: list[dict[str, Any]], rows: dict[str, dict[str, Any]]
 ) -> tuple[list[dict[str, Any]], list[str]]:
-    """Return the policy file of each tenant, and a sentence for each host that names another."""
+    """Return each tenant's policy file, and an error for each host that names a different one."""
     policies: dict[str, dict[str, Any]] = {}  # by tenant
     conflicts = []
     for agent in agents:
@@ -163,7 +183,10 @@ def _policies(
 
 
 def _refusal(agent: dict[str, Any], peer: dict[str, Any] | None, homes: list[str]) -> str:
-    """Return why an agent cannot be enrolled, or "". ``homes`` are the tenants with its name."""
+    """Return why an agent cannot be enrolled, or "".
+
+    ``homes`` are the tenants that have a peer of its name.
+    """
     if peer is not None and peer["revoked"]:
         return "was revoked; to enrol it anew, reinstall it and run wgmap peer delete"
     if peer is not None and peer["control_key"] != agent["control_key"] and _changes(agent, peer):
@@ -181,7 +204,7 @@ def _refusal(agent: dict[str, Any], peer: dict[str, Any] | None, homes: list[str
 
 
 def _tenant_refusal(agent: dict[str, Any], tenant: dict[str, Any] | None) -> str:
-    """Return why the tenant with the name of an agent's is not the inventory's, or ""."""
+    """Return why the cluster's tenant is not the inventory's tenant of that name, or ""."""
     if tenant is None or "instance_id" not in _differences(agent, tenant):
         return ""
     return (
@@ -234,7 +257,7 @@ def _networks(prefixes: list[str]) -> set[Any]:
 
 
 def _by_family(prefixes: list[str]) -> list[Any]:
-    """Return the distinct prefixes in their order within each family, whose first is the pool."""
+    """Return the distinct prefixes by address family, in order; each family's first is its pool."""
     networks = dict.fromkeys(map(ipaddress.ip_network, prefixes))
     return sorted(networks, key=lambda network: network.version)
 
@@ -244,4 +267,4 @@ class FilterModule:
 
     def filters(self) -> dict[str, Any]:
         """Return the filters by name."""
-        return {"enrolment": enrolment, "tenant_option": tenant_option}
+        return {"enrolment": enrolment, "tenant_option": tenant_option, "refusals": refusals}

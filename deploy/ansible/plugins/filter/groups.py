@@ -91,7 +91,7 @@ def _refusal(group: dict[str, Any], row: dict[str, Any] | None) -> str:
         return ""
     if row["state"] == "revoked":
         return "was revoked; to enrol it anew, run wgmap peer delete"
-    # A control host that lacks the file has just made another key.
+    # A control host that lacks the key file has just generated a different key.
     if row["devices"] and group["key"] != row["gateway_key"]:
         return (
             f"its {row['devices']} devices know the key {row['gateway_key']}, which is not that of"
@@ -128,7 +128,7 @@ def _networks(prefixes: list[str]) -> set[Any]:
 
 
 def _pools(prefixes: list[str]) -> list[Any]:
-    """Return the widest network of each family, and among equals the lowest, as the servers do."""
+    """Return a gateway's device pools: the widest, then lowest, network of each family."""
     pools: dict[int, Any] = {}
     for network in sorted(_networks(prefixes), key=lambda net: (net.prefixlen, int(net[0]))):
         if network.num_addresses > 1:
@@ -137,12 +137,12 @@ def _pools(prefixes: list[str]) -> list[Any]:
 
 
 def resolvers(prefixes: list[str]) -> list[str]:
-    """Return the addresses of a gateway, at which its devices ask for names."""
+    """Return a gateway's overlay addresses, which its devices use as DNS servers."""
     return [str(pool[1]) for pool in _pools(prefixes)]
 
 
 def offered_routes(prefixes: list[str], has_devices: bool = False) -> list[str]:  # from Jinja
-    """Return the networks that a host must offer to get these prefixes: all but devices' pools."""
+    """Return the routes that a member must offer for a group's prefixes: all but device pools."""
     pools = _pools(prefixes) if has_devices else []
     networks = map(ipaddress.ip_network, prefixes)
     return [
@@ -151,13 +151,13 @@ def offered_routes(prefixes: list[str], has_devices: bool = False) -> list[str]:
 
 
 def network_versions(prefixes: list[str]) -> list[int]:
-    """Return the IP versions of those prefixes that are more than one address."""
+    """Return the IP versions of the prefixes that are networks rather than host routes."""
     networks = map(ipaddress.ip_network, prefixes)
     return sorted({network.version for network in networks if network.num_addresses > 1})
 
 
 def new_private_key(_input: Any) -> str:
-    """Return a new private key, as ``wg genkey`` prints it."""
+    """Return a new WireGuard private key, as ``wg genkey`` prints it."""
     return base64.b64encode(os.urandom(KEY_BYTES)).decode() + "\n"
 
 

@@ -1,4 +1,4 @@
-"""Filters that say where the machines of an inventory are reached.
+"""Filters that derive the addresses, URLs and certificates of an inventory's machines.
 
 ``hostvars`` lacks the defaults of roles, so the constants here repeat them.
 """
@@ -70,7 +70,7 @@ def api_urls(hosts: Iterable[str], hostvars: HostVars) -> list[str]:
 
 
 def addresses(hosts: Iterable[str], hostvars: HostVars) -> list[str]:
-    """Return the addresses or DNS names from which these machines send."""
+    """Return the source addresses or DNS names of these machines, for firewall rules."""
     return [
         address
         for host, variables in _remaining(hosts, hostvars).items()
@@ -79,7 +79,7 @@ def addresses(hosts: Iterable[str], hostvars: HostVars) -> list[str]:
 
 
 def members(hosts: Iterable[str], hostvars: HostVars, tenant: str, group: str) -> list[str]:
-    """Return the members of a group. Several tenants may have one of that name."""
+    """Return the inventory hosts that are members of one tenant's failover group."""
     return [
         host
         for host in hosts
@@ -91,7 +91,7 @@ def members(hosts: Iterable[str], hostvars: HostVars, tenant: str, group: str) -
 def certificates(hosts: Iterable[str], hostvars: HostVars, former: str) -> str:
     """Return the text of api.crt, with one certificate for each server, below its name.
 
-    A server that this run has not asked keeps its certificate in ``former``, the text so far.
+    A server that this run has not contacted keeps its certificate from ``former``, the old text.
     """
     known = dict(re.findall(rf"^# (\S+)\n({CERTIFICATE})", former, re.MULTILINE))
     text = ""

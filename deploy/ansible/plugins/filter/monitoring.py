@@ -50,7 +50,7 @@ _value:
 def scrape_targets(
     hosts: list[str], hostvars: Mapping[str, Mapping[str, Any]], variable: str, default: str = ""
 ) -> list[dict[str, Any]]:
-    """Return a target for each host that serves metrics on a TCP address."""
+    """Return a Prometheus scrape target for each host that serves metrics on a TCP address."""
     targets = []
     for host in _remaining(hosts, hostvars):
         listen = hostvars[host].get(variable, default)
@@ -63,7 +63,7 @@ def scrape_targets(
 def unscraped(
     hosts: list[str], hostvars: Mapping[str, Mapping[str, Any]], targets: list[dict[str, Any]]
 ) -> list[str]:
-    """Return the hosts that have none of the targets, and are not being removed."""
+    """Return the hosts that have no scrape target and are not being removed."""
     scraped = {target["labels"]["instance"] for target in targets}
     return [host for host in _remaining(hosts, hostvars) if host not in scraped]
 

@@ -43,7 +43,7 @@ def package_version(release: str, distribution: str) -> str:
 def package_file(name: str, directory: str) -> str:
     """Return the path of the package with this file name below a directory, or an empty string.
 
-    A managed host has chosen a part of the name, so it is compared, and never used as a path.
+    Part of the name comes from an untrusted host, so it is only compared, never used as a path.
     """
     files = sorted(Path(directory).expanduser().resolve().rglob("wgmap-*.deb"))
     return next((str(file) for file in files if file.name == name), "")

@@ -16,9 +16,9 @@ if TYPE_CHECKING:
 
 DOCUMENTATION = """
 name: wrong_settings
-short_description: List what is wrong with variables
+short_description: List the invalid inventory variables
 description:
-  - Validates each variable by its name; those that it does not know are let through.
+  - Validates each variable by its name; unknown ones are accepted.
 options:
   _input:
     description: Variables by name.
@@ -49,7 +49,7 @@ PREFIX_FORM = "a prefix (ADDRESS/LENGTH without host bits)"
 
 
 def wrong_settings(settings: dict[str, Any]) -> list[str]:
-    """Return a sentence for each variable that is wrong."""
+    """Return an error message for each invalid inventory variable."""
     if settings.get("map_server_etcd_endpoints"):
         settings = dict(settings)
         settings.pop("map_server_mesh_port", None)  # Servers on etcd have no mesh.
@@ -71,7 +71,7 @@ def wrong_settings(settings: dict[str, Any]) -> list[str]:
 
 
 def _incomplete_group(settings: dict[str, Any]) -> list[str]:
-    """Return a sentence for each variable of a group that another one needs, and that is empty."""
+    """Return an error for each empty group variable that another variable requires."""
     if not settings.get("agent_group"):
         return []
     return [
@@ -132,7 +132,7 @@ def _optional_file(value: Any) -> str | None:
 
 
 def _missing_credentials(settings: dict[str, Any]) -> list[str]:
-    """Return a sentence for each file that the connection to etcd lacks."""
+    """Return an error for each missing TLS file of the connection to etcd."""
     if not settings.get("map_server_etcd_endpoints"):
         return []
     reason = "etcd needs all three PEM files, even on loopback"
@@ -146,7 +146,7 @@ def _batch(value: Any) -> str | None:
 
 
 def _duplicates(settings: dict[str, Any]) -> list[str]:
-    """Return a sentence for each variable that repeats another's port."""
+    """Return an error for each port variable that has the same value as another."""
     problems = []
     seen = {}
     for name, value in settings.items():
@@ -205,7 +205,7 @@ CHECKS: dict[str, Callable[[Any], str | None]] = {
 
 
 def is_within(address: str, prefixes: list[str]) -> bool:
-    """Return whether a host's text is an address in one of some prefixes."""
+    """Return whether a string from a managed host is an IP address within one of the prefixes."""
     try:
         parsed = ipaddress.ip_address(address)
     except ValueError:

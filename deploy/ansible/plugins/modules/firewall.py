@@ -1,7 +1,8 @@
-"""A module that opens ufw or firewalld for wgmap.
+"""An Ansible module that opens wgmap's ports in ufw or firewalld.
 
-A ledger on the machine holds the rules that each owner wants. Each firewall is compared with their
-union, and only what this module has added is ever removed. Start reading at ``main``.
+A ledger (a state file on the machine) holds the rules that each owner wants. Each firewall is
+compared with their union, and only rules that this module has added are ever removed. Start reading
+at ``main``.
 """
 
 from __future__ import annotations
@@ -125,7 +126,7 @@ class RefusedError(Exception):
 
 
 class Rule(NamedTuple):
-    """A protocol from one network, or an interface. "any" restricts nothing, as in ufw."""
+    """An allow rule for a protocol from one network, or for an interface; "any" is a wildcard."""
 
     protocol: str = "any"
     port: str = "any"
@@ -135,7 +136,7 @@ class Rule(NamedTuple):
 
 
 def networks(source: str) -> set[str]:
-    """Return the networks of an address, a network or a name, spelled as ufw spells them."""
+    """Return the networks of an address, a network or a DNS name, in ufw's notation."""
     try:
         found = {ip_network(source, strict=False)}
     except ValueError:
@@ -174,7 +175,7 @@ def expand(option: dict[str, Any]) -> set[Rule]:
 
 
 class Machine:
-    """Runs commands and keeps the ledger. In check mode it changes nothing."""
+    """The managed host: runs commands and stores the rule ledger, except in check mode."""
 
     def __init__(self, module: AnsibleModule) -> None:
         self.module = module
@@ -221,7 +222,7 @@ class Machine:
         self.module.atomic_move(str(draft), str(path))
 
     def record(self, **parts: Any) -> None:
-        """Replace parts of the ledger. An empty ledger leaves nothing on the machine."""
+        """Update the ledger of managed rules, and delete its file once it is empty."""
         self.ledger |= parts
         is_empty = not any(self.ledger.values())
         self.write(LEDGER, None if is_empty else json.dumps(self.ledger, sort_keys=True) + "\n")
@@ -230,7 +231,7 @@ class Machine:
 
 
 class UfwMatch(NamedTuple):
-    """The packets that a rule of ufw is about. ufw keeps one rule for each match."""
+    """The match criteria of a ufw rule. ufw keeps one rule for each match."""
 
     is_route: bool
     protocol: str
@@ -251,7 +252,7 @@ class UfwMatch(NamedTuple):
 
 
 class Ufw:
-    """ufw, in which a comment marks this module's rules."""
+    """The ufw backend, which marks this module's rules with a comment."""
 
     name = "ufw"
     COMMENT = "wgmap.rollout"
@@ -268,7 +269,7 @@ class Ufw:
         self.is_active = "Status: active" in machine.read("ufw", "status")
 
     def apply(self, rules: set[Rule]) -> None:
-        """Make this module's rules equal to ``rules``."""
+        """Add and delete firewall rules until those managed by this module equal ``rules``."""
         wanted = self._matches(rules)
         actions = {}
         ours = set()
@@ -314,7 +315,7 @@ class Entry(NamedTuple):
 
 @dataclass
 class Section:
-    """A zone or a policy, as firewall-cmd lists it."""
+    """A firewalld zone or policy, as firewall-cmd lists it."""
 
     settings: dict[str, str] = field(default_factory=dict)
     interfaces: list[str] = field(default_factory=list, compare=False)  # A reload keeps them.
@@ -322,7 +323,7 @@ class Section:
 
     @property
     def filters_input(self) -> bool:
-        """Whether the zone is in use, and neither admits everything nor is a blocklist."""
+        """Whether the zone is in use, and neither accepts all traffic nor is a blocklist."""
         target = self.settings["target"]
         if self.interfaces:
             return target != "ACCEPT"
@@ -361,7 +362,7 @@ class Firewalld:
         self.is_active = bool(zone)
 
     def apply(self, rules: set[Rule]) -> None:
-        """Make this module's rules equal to ``rules``."""
+        """Add and delete firewall rules until those managed by this module equal ``rules``."""
         zones = {is_permanent: self._list("zones", is_permanent) for is_permanent in (False, True)}
         files = {Path(f"/etc/firewalld/{name}.xml"): xml for name, xml in self.FORWARDING.items()}
         forwards = any(rule.forward for rule in rules)
@@ -416,7 +417,7 @@ class Firewalld:
         return sections
 
     def _check_reload(self, runtime: dict[str, Section], permanent: dict[str, Section]) -> None:
-        """Refuse a reload that would change the operator's rules."""
+        """Refuse a firewalld reload that would change the operator's runtime rules."""
         pairs = (runtime, permanent), (self._list("policies", False), self._list("policies", True))
         differing = {
             name
@@ -448,7 +449,7 @@ class Firewalld:
         return {Entry(*each) for each in product((False, True), names, ["rich-rule"], texts)}
 
     def _interfaces(self, rules: set[Rule], operators: set[Entry]) -> set[Entry]:
-        """Return the entries of the interfaces, except where the operator has chosen a zone."""
+        """Return the zone assignments of wgmap's interfaces, except those set by the operator."""
         entries = set()
         for name in {rule.interface for rule in rules if rule.interface}:
             has_input = Rule(interface=name) in rules
@@ -472,7 +473,7 @@ class Firewalld:
 
 
 def main() -> None:
-    """Record the owner's rules, and bring each active firewall to the rules of all owners."""
+    """Record one owner's rules, and reconcile each active firewall with those of all owners."""
     module = AnsibleModule(ARGUMENTS, supports_check_mode=True)
     machine = Machine(module)
     try:

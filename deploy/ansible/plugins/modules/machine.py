@@ -1,4 +1,4 @@
-"""A module that reads, in one step, everything of a machine that the roles decide by."""
+"""An Ansible module that gathers, in one step, all facts that the roles need about a machine."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ PACKAGES = (
 
 
 def installed_packages(module: AnsibleModule) -> dict[str, str]:
-    """Return the versions by name. What an interrupted dpkg has left does not count."""
+    """Return the installed versions by package name, ignoring half-installed packages."""
     columns = "${Package} ${db:Status-Status} ${Version}\n"
     _, listed, _ = module.run_command(["dpkg-query", "--show", "--showformat", columns, *PACKAGES])
     rows = (line.split(" ") for line in listed.splitlines())
@@ -86,7 +86,7 @@ def installed_packages(module: AnsibleModule) -> dict[str, str]:
 
 
 def has_wireguard(module: AnsibleModule) -> bool:
-    """Return whether the kernel has WireGuard, by the test that the packages' units make."""
+    """Return whether the kernel has WireGuard, using the same test as the systemd units."""
     if modprobe := module.get_bin_path("modprobe"):
         module.run_command([modprobe, "wireguard"])
     return Path("/sys/module/wireguard").exists()
@@ -120,7 +120,7 @@ def describe_agent(module: AnsibleModule) -> dict[str, Any]:
 
 
 def main() -> None:
-    """Print the description."""
+    """Return the machine's facts to Ansible."""
     module = AnsibleModule(argument_spec={}, supports_check_mode=True)
     system = platform.freedesktop_os_release()
     _, architecture, _ = module.run_command(["dpkg", "--print-architecture"], check_rc=True)

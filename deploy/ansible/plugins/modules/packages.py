@@ -56,7 +56,7 @@ ENVIRONMENT = {"DEBIAN_FRONTEND": "noninteractive", "NEEDRESTART_SUSPEND": "1"}
 
 
 def is_as_wanted(module: AnsibleModule, entry: str, state: str) -> bool:
-    """Return whether dpkg has one entry of ``names`` in this state, or installed."""
+    """Return whether a package from the option ``names`` is already in the requested state."""
     if entry.startswith("/"):
         name, wanted, _ = Path(entry).name.split("_")
     else:
@@ -69,7 +69,7 @@ def is_as_wanted(module: AnsibleModule, entry: str, state: str) -> bool:
 
 
 def run_apt(module: AnsibleModule, arguments: list[str]) -> None:
-    """Run apt-get. If it fails, remove the two usual causes and run it once more."""
+    """Run apt-get; after a failure, repair the two usual causes and retry once."""
     module.run_command_environ_update = ENVIRONMENT
     if module.run_command([*APT, *arguments])[0] == 0:
         return
@@ -82,7 +82,7 @@ def run_apt(module: AnsibleModule, arguments: list[str]) -> None:
 
 
 def main() -> None:
-    """Bring the packages into the state."""
+    """Install or remove the packages, as the option ``state`` requests."""
     module = AnsibleModule(
         argument_spec={
             "names": {"type": "list", "elements": "str", "required": True},

@@ -1,4 +1,4 @@
-"""A module that brings the inventory's values into a daemon's TOML file, and undoes no others.
+"""A module that merges inventory values into a daemon's TOML file, and keeps manual changes.
 
 Commands such as ``wgmap-agent join --route`` write into the same files. So the module records what
 it has written, in FILE.deployed, and replaces or removes only that. Start reading at ``merge``.
@@ -86,7 +86,7 @@ def flatten(table: dict[str, Any], sections: Key = ()) -> Iterator[tuple[Key, An
 
 
 def merge(current: Values, deployed: Values, wanted: Values) -> tuple[Values, list[Key]]:
-    """Return the values of the new file, and the keys at which they undo somebody's change."""
+    """Return the merged settings, and the keys that conflict with a manual change."""
     foreign = {key: value for key, value in current.items() if value != deployed.get(key)}
     conflicts = [key for key, value in foreign.items() if wanted.get(key, value) != value]
     deleted = [key for key in wanted if current and key in deployed and key not in current]
@@ -94,7 +94,7 @@ def merge(current: Values, deployed: Values, wanted: Values) -> tuple[Values, li
 
 
 def to_toml(values: Values) -> str:
-    """Return the text of a file with these values."""
+    """Serialise the settings as the text of a TOML file."""
     sections: dict[Key, list[str]] = {(): []}  # Keys without a section must come first.
     for key, value in values.items():
         sections.setdefault(key[:-1], []).append(f"{_key(key[-1])} = {_value(value)}\n")
@@ -116,7 +116,7 @@ def _value(value: Any) -> str:
 
 
 def read(module: AnsibleModule, path: Path) -> Values:
-    """Return the values of a file, or none if it is missing."""
+    """Return the flattened settings of a TOML file, or none if it is missing."""
     try:
         return dict(flatten(tomllib.loads(path.read_text()))) if path.exists() else {}
     except ValueError as error:
@@ -140,7 +140,7 @@ def write(module: AnsibleModule, path: Path, text: str, variables: dict[Key, str
 
 
 def validate(module: AnsibleModule, candidate: str, variables: dict[Key, str]) -> None:
-    """Fail with the daemon's objection, and with the variables of the keys that it names."""
+    """Have the daemon check the new file, and fail with its error and the variables concerned."""
     code, _, errors = module.run_command([*module.params["validate"], candidate])
     if code:
         named = [name for key, name in variables.items() if _is_named(key, errors)]
@@ -152,12 +152,12 @@ def _is_named(key: Key, errors: str) -> bool:
     return re.search(rf"(?<![\w.]){re.escape('.'.join(key))}\b", errors) is not None
 
 
-def _fate(current: Values, key: Key) -> str:
+def _edit(current: Values, key: Key) -> str:
     return f"set to {_value(current[key])}" if key in current else "deleted"
 
 
 def main() -> None:
-    """Write the file if it differs."""
+    """Merge the inventory's settings into the TOML file, and write it if it has changed."""
     module = AnsibleModule(
         argument_spec={
             "path": {"type": "path", "required": True},
@@ -183,7 +183,7 @@ def main() -> None:
     merged, conflicts = merge(current, deployed, wanted)
     if conflicts and not module.params["overwrite"]:
         reasons = "; ".join(
-            f"{variables[key]}: {'.'.join(key)} in {path} was {_fate(current, key)} on the machine,"
+            f"{variables[key]}: {'.'.join(key)} in {path} was {_edit(current, key)} on the machine,"
             f" but the inventory has {_value(wanted[key])}"
             for key in conflicts
         )

@@ -1,4 +1,4 @@
-"""A module that starts a systemd unit, and tells whether it runs with older settings.
+"""A module that starts a systemd unit, and reports whether it runs with outdated settings.
 
 It compares the unit's start with the files, and not with the changes of this run: an earlier run
 may have written a file and then stopped, after an interruption or at an unhealthy cluster.
@@ -67,13 +67,13 @@ def systemctl(module: AnsibleModule, *arguments: str) -> str:
 
 
 def properties(module: AnsibleModule) -> dict[str, str]:
-    """Return the unit's properties, with its start as @SECONDS."""
+    """Return the systemd unit's properties, with its start time as @SECONDS."""
     lines = systemctl(module, "show", "--timestamp=unix").splitlines()
     return dict(line.split("=", 1) for line in lines if "=" in line)
 
 
 def has_newer_files(unit: dict[str, str], files: list[str]) -> bool:
-    """Return whether a file has changed since the unit's process started."""
+    """Return whether a configuration file has changed since the unit's process started."""
     started = int(unit.get("ExecMainStartTimestamp", "").lstrip("@") or 0)
     # The files of a package have the time of its build, and its upgrade restarts the unit.
     drop_ins = [path for path in unit.get("DropInPaths", "").split() if path.startswith("/etc/")]
@@ -82,7 +82,7 @@ def has_newer_files(unit: dict[str, str], files: list[str]) -> bool:
 
 
 def restart(module: AnsibleModule, invocation: str) -> None:
-    """Restart the unit, and return when the old process can no longer answer for it."""
+    """Restart the systemd unit, and wait until the old process is gone."""
     systemctl(module, "restart", "--no-block")
     deadline = time.monotonic() + RESTART_TIMEOUT_S
     while properties(module).get("InvocationID", "") in ("", invocation):
@@ -93,7 +93,7 @@ def restart(module: AnsibleModule, invocation: str) -> None:
 
 
 def main() -> None:
-    """Bring the unit into the state."""
+    """Enable, start or restart the systemd unit, as the option ``state`` requests."""
     module = AnsibleModule(
         argument_spec={
             "name": {"required": True},

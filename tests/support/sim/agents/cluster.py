@@ -67,7 +67,7 @@ class Responder(ServerHost):
     """A map server with the real responder.
 
     Attributes:
-        rewrite: A thief's change of each LISP message, given the recipient's control address.
+        rewrite: An attacker's change of each LISP message, given the recipient's control address.
     """
 
     def __init__(
@@ -102,7 +102,7 @@ class Responder(ServerHost):
         self.on_replica_message(Lease(until))
 
     def cut_off(self) -> None:
-        """Separate the server from the others. Agents still reach it."""
+        """Partition the server from the other servers. Agents still reach it."""
         self.is_cut_off = True
         self.set_lease(0.0)
 
@@ -185,7 +185,7 @@ class Responder(ServerHost):
 
 
 def _label(message: bytes) -> str:
-    """Return the end of a message's ``Datagram.kind``."""
+    """Return the suffix of ``Datagram.kind`` that names a LISP message's type."""
     message_type = message[0] >> 4
     if message_type == codec.TYPE_MAP_NOTIFY and message[0] & XTR_ID_BIT:
         token = SyncToken.decode(message[-SYNC_TOKEN_BYTES:])

@@ -92,7 +92,7 @@ class Device(Machine):
 
 @functools.lru_cache  # A standby feeds the same initiation to its WireGuard every few seconds.
 def read_initiation(data: bytes) -> Message:
-    """Return the model's message for the initiation of a device."""
+    """Convert a device's real handshake initiation to the simulator's message."""
     initiation = InitiationReader(GATEWAY_SECRET).read(data)
     assert initiation is not None
     number = int.from_bytes(data[SENDER_INDEX], "little")

@@ -61,7 +61,7 @@ class Runner:
         self._scan_timer.cancel()
 
     def follow(self, settings: Settings) -> None:
-        """Change to settings that need no restart."""
+        """Apply changed gateway settings that need no restart."""
         has_regained = settings.regains > self.settings.regains
         self.settings = settings
         self.core.bound = self._member.agent.device_bound
@@ -95,7 +95,7 @@ class Runner:
         self._flush()
 
     def on_packet(self, packet: Packet) -> None:
-        """Handle the copy of a packet whose pair the filter does not know."""
+        """Handle the copy of a packet whose pair of addresses the gateway's filter lacks."""
         self._pairs.on_packet(self._world.now, packet)
         self._flush()
 
@@ -146,7 +146,7 @@ class Filter(BaseFilter):
         return True
 
     def apply(self) -> None:
-        """Write the changed pairs, and then send their packets again."""
+        """Write the changed address pairs to the filter, and then resend their packets."""
         member = self._member
         output = self._pairs.take_output()
         if not self._is_current:

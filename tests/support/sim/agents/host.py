@@ -25,6 +25,8 @@ from wgmap.protocol.cluster_key import ClusterKey
 from wgmap.protocol.dns import DNS_PORT, DOMAIN
 from wgmap.protocol.trust import Credentials, Trust
 from wgmap.wg.keys import PublicKey
+from wgmap_agent.assignment.assignments import Assignments
+from wgmap_agent.assignment.membership import Role
 from wgmap_agent.config import Files
 from wgmap_agent.core import packet as ip
 from wgmap_agent.core.agent import Agent
@@ -43,8 +45,6 @@ from wgmap_agent.core.types import (
     ServerInfo,
     Status,
 )
-from wgmap_agent.host.assignments import Assignments
-from wgmap_agent.host.membership import Role
 
 DATA_PORT = 51820
 CONTROL_PORT = 51822
@@ -177,7 +177,7 @@ class Host(Machine):
         )
 
     def files(self) -> Files:
-        """Return the files of a host that has joined, and offers any network and to be an exit."""
+        """Return the files of a joined host that offers to route any network and be an exit."""
         server = self.servers[0]
         entry = {
             "name": server.name,
@@ -218,7 +218,7 @@ class Host(Machine):
     def resolve(
         self, name: str, kind: RdataType = A, *, may_contact: bool = False
     ) -> list[Message | None]:
-        """Ask for a peer's name. The returned list gets the response, or None after a timeout."""
+        """Resolve a peer's name. The returned list gets the response, or None after a timeout."""
         responses: list[Message | None] = []
         question = Question(dns.name.from_text(name, DOMAIN), kind, may_contact=may_contact)
         self.call(self.agent.names.ask, question, responses.append)
@@ -269,7 +269,7 @@ class Host(Machine):
             self._loop = None
 
     def power_off(self) -> None:
-        """Lose everything but the disk."""
+        """Power the host off, so that it loses all state but its disk."""
         self.stop()
         self.is_connected = False
         self.has_group_address = False
@@ -364,7 +364,7 @@ class Host(Machine):
         self.control.send(Payload(self.control_address, server, query, "name", DNS_PORT))
 
     def track(self, server: IPv6Address) -> None:
-        """Show the firewall a datagram to a server."""
+        """Record an outgoing datagram to a server in the firewall's connection tracking."""
         self._tracked_at[server] = self.world.now
 
     def send_from_data_port(
@@ -380,7 +380,7 @@ class Host(Machine):
         self.send_udp(kind, DATA_PORT, destination, message, len(message), source=source)
 
     def send_trial_probes(self, probes: list[OutgoingProbe]) -> None:
-        """Send probes from a new port."""
+        """Send NAT probes from a fresh UDP port."""
         self._trial_port += 1
         for source, server, data in probes:
             self.send_udp("probe.trial", self._trial_port, server, data, len(data), source=source)

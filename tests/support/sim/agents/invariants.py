@@ -36,7 +36,7 @@ class Invariants:
             return
         self._key_owners[host.data_key] = host.name
         for key, peer in host.data.peers.items():
-            owner = self._key_owners.get(key, "a stranger")
+            owner = self._key_owners.get(key, "an unknown peer")
             for prefix in filter(OVERLAY.overlaps, peer.allowed_ips):
                 is_granted = is_covered(prefix, self._signing.granted[owner])
                 assert is_granted, f"{host} gives {prefix} to {owner}{host.world.format_log()}"

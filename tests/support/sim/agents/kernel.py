@@ -1,4 +1,4 @@
-"""The part of a host's kernel that the agent configures, and that decides a packet's way."""
+"""The simulated kernel state that the agent configures, and that routes a host's packets."""
 
 from wgmap.addresses import IPAddress, IPNetwork, host_prefix
 from wgmap_agent.core.types import SET_KINDS, Interface, Kind, RouteEntry, State, StateChange

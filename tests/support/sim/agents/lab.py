@@ -191,7 +191,7 @@ class Lab:
         self._require(state_machine.set_peer(machine, host.name, tenant=host.tenant, **settings))
 
     def make_exit(self, host: Host) -> None:
-        """Make a host an exit, and wait until it has followed. It then answers for the Internet."""
+        """Make a host an exit node, and wait for its agent. It then answers for the Internet."""
         self.set_peer(host, is_exit=True)
         self.wait_until(lambda: host.agent.identity.is_exit, 1.0)
 
@@ -341,7 +341,7 @@ class Lab:
 
     def records_of(self, host: Host) -> tuple[Record, ...]:
         """Return the records of a host as the first server sends them with a lease."""
-        answers = self.servers[0].service.follower.answers
+        answers = self.servers[0].service.consumer.answers
         records = answers.peer_records(self._peer_number(host)).records
         header = codec.map_notify_header(0, len(records), identified=False)
         notify = codec.decode(header + b"".join(records))

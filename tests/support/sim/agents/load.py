@@ -18,7 +18,7 @@ CLOCK_STEP_S = 60  # of the replicated clock, which decides when a renewal is re
 
 
 class Load(NamedTuple):
-    """Counts at all servers together."""
+    """The numbers of messages, handshakes, probes and writes, summed over all map servers."""
 
     messages: int  # that reached a responder
     handshakes: int
@@ -79,7 +79,7 @@ class HostAndServers(Lab):
         self.loss = 0.0
 
     def idle(self) -> None:
-        """Let an hour pass."""
+        """Run the idle host for an hour of simulated time."""
         for _ in range(HOUR_S // CLOCK_STEP_S):
             self.run(CLOCK_STEP_S)
             self.commit(commands.Expire(self.now))

@@ -12,10 +12,12 @@ from support.sim.agents.tls import TlsLinks
 from support.sim.agents.wireguard import WireGuardInterface
 from support.sim.agents.world import EPOCH, Timer
 from wgmap.internet import DEFAULT_ROUTES
-from wgmap.protocol.following import Answer
+from wgmap.protocol.assignments import Answer
 from wgmap.protocol.parts import Reassembly
 from wgmap.wg.interface import InterfaceState, PeerConfig
 from wgmap.wg.keys import PublicKey
+from wgmap_agent.assignment.assignments import Assignments
+from wgmap_agent.assignment.membership import Role
 from wgmap_agent.core.agent import Agent
 from wgmap_agent.core.context import Context
 from wgmap_agent.core.fair_queues import Message, ServerQueues
@@ -29,8 +31,6 @@ from wgmap_agent.core.types import (
     Replies,
     StateChange,
 )
-from wgmap_agent.host.assignments import Assignments
-from wgmap_agent.host.membership import Role
 
 if TYPE_CHECKING:
     from support.sim.agents.host import Host

@@ -17,7 +17,7 @@ class Nat:
             source port if that is free. A ``change`` NAT chooses another port, and a ``symmetric``
             NAT another one for each destination. A ``firewall`` only filters.
         address: Its outside address. A firewall has that of the host behind it.
-        upstream: The carrier's NAT in front of it, if any.
+        upstream: The CGNAT in front of it, if any.
     """
 
     def __init__(self, kind: str, address: IPAddress, upstream: "Nat | None" = None) -> None:
@@ -50,7 +50,7 @@ class Nat:
         return now - self._last_sent.get((port, source), -inf) <= TIMEOUT_S
 
     def redial(self, address: IPAddress) -> None:
-        """Take another outside address. Each flow keeps the former one until it times out."""
+        """Take another outside address. Each NAT entry keeps the former one until it times out."""
         self._stale = dict.fromkeys(self._last_sent, self.address) | self._stale
         self.address = address
 

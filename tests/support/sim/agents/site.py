@@ -46,7 +46,7 @@ class Site(Lab):
         self.run(CHANGE_S)
 
     def move_address(self, holder: Member) -> None:
-        """Leave the group's address to one member, and give that the time to take over."""
+        """Move the floating address to one member, and wait for the failover."""
         for member in (self.first, self.second):
             member.set_group_address(has_address=member is holder)
         self.run(CHANGE_S)
@@ -68,5 +68,5 @@ class Site(Lab):
         return any(each.datagram.kind == "device.response" for each in captured)
 
     def drop_initiations_of_phone(self) -> None:
-        """Leave the phone no way to a new session but a member's call."""
+        """Drop the phone's handshake initiations, so only a member can start a new session."""
         self.network.faults.append(Fault("device.init", source=self.phone.name, count=ALWAYS))

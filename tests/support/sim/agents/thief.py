@@ -1,7 +1,7 @@
-"""A thief with root on map servers, and with a copy of one host's disk.
+"""An attacker with root on map servers, and with a copy of one host's disk.
 
-Its machine runs no agent, and keeps no rule. It decrypts all that its stolen data key can decrypt,
-and sends from any address, in early packets and through WireGuard.
+Its machine runs no agent, and follows no protocol rule. It decrypts all that its stolen data key
+can decrypt, and sends from any address, in early packets and through WireGuard.
 """
 
 from collections.abc import Callable, Iterable
@@ -51,7 +51,7 @@ def under_another_signer(true: Record, stolen: Record) -> Record:
 
 
 def with_the_victims_id(true: Record, stolen: Record) -> Record:
-    """Return a record whose proof is right. It asks to keep the prefixes of the victim's tunnel."""
+    """Return a record with a valid proof and the victim's peer ID, to hijack its tunnel."""
     return replace(stolen, peer_id=true.peer_id, partial=True)
 
 
@@ -65,13 +65,13 @@ FORGERIES: tuple[Forgery, ...] = (
 
 
 def self_signed(kind: trust.Kind, holder: bytes, prefix: bytes) -> bytes:
-    """Return a certificate from the thief's own signing key."""
+    """Return a certificate from the attacker's own signing key."""
     certificate = trust.Certificate(kind, holder, "thief", (prefix,), serial=HIGH_SERIAL)
     return trust.sign(SIGNING_SECRET, certificate)
 
 
 class Thief(Machine):
-    """The thief's machine, from which it also commands the servers.
+    """The attacker's machine, from which it also controls the servers.
 
     Attributes:
         host: The host whose disk it has copied.
@@ -100,7 +100,7 @@ class Thief(Machine):
 
     @property
     def forged(self) -> set[str]:
-        """The ways on which its packets have reached an application: "early" and "tunnel"."""
+        """The paths by which spoofed packets reached an application: "early" and "tunnel"."""
         received = (number for host in self._hosts for number in host.app.received)
         return {self._sent[number] for number in received if number in self._sent}
 
@@ -124,7 +124,7 @@ class Thief(Machine):
             server.rewrite = rewrite
 
     def call(self, target: Host, record: Record, source: IPAddress) -> None:
-        """Announce a contact with a record, and then send packets from an overlay address."""
+        """Notify a host of a forged contact, and then send it packets from an overlay address."""
         nonce = self._lab.lookup_nonce(NOTIFIES | BEGINS)
         servers = self._lab.servers
         liar = next((server for server in servers if server.rewrite), servers[0])

@@ -29,7 +29,7 @@ class Connection:
     is_open: bool = True
 
     def carry(self, sender: Machine, kind: str, content: object, length: int) -> None:
-        """Pass a message to the control interface at the other end."""
+        """Pass a WireGuard message through the TLS link to the other end's control interface."""
         receiver = self.server if sender is self.host else self.host
         port = self.host_port if receiver is self.host else self.server.wireguard.port
         wireguard = Endpoint(LOOPBACK, port)

@@ -16,7 +16,7 @@ There is no cryptography: a message names its sender's key, and is believed.
 
 Real interfaces process handshakes in several threads, and check an initiation for replay before
 they record it. So an initiation that arrives twice at once can be accepted twice (wireguard-go: 16
-of 3000 on two processors; the kernel's code has the same two steps). The interface then responds
+of 3000 on two CPUs; the kernel's code has the same two steps). The interface then responds
 twice and forgets the session of its first response, which is the session that the initiator uses.
 In this model that happens to every initiation that arrives twice within ``SIMULTANEOUS_S``.
 """
@@ -321,7 +321,7 @@ class WireGuardInterface:
         """Handle a WireGuard message from the underlay."""
         message: Message = datagram.content
         peer = self.peers.get(message.sender)
-        if not self._has_room():
+        if not self._has_buffer_space():
             self._log("drops", message.kind, "because its socket is full")
         elif self.is_dead or peer is None:
             self._log("drops", message.kind, "of an unknown peer")
@@ -332,7 +332,7 @@ class WireGuardInterface:
         else:
             self._on_data(peer, datagram, message)
 
-    def _has_room(self) -> bool:
+    def _has_buffer_space(self) -> bool:
         if self.socket_capacity is None:
             return True
         while self._socket and self._socket[0] <= self._world.now - SOCKET_WAIT_S:

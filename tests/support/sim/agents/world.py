@@ -77,11 +77,11 @@ class Timer:
         return self._due < inf
 
     def start(self, seconds: float) -> None:
-        """Expire after a delay, instead of at the former time."""
+        """Set the timer to expire after a delay, replacing its former time."""
         self.set(self._world.now + seconds)
 
     def set(self, due: float) -> None:
-        """Expire at a time; never if that is infinite."""
+        """Set the timer to expire at a time; never if that is infinite."""
         self._due = due
         if due < self._wakeup:
             self._wakeup = due

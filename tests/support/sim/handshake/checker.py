@@ -66,7 +66,7 @@ class State(NamedTuple):
 
 
 class Move(NamedTuple):
-    """A step of one host."""
+    """One step of one host in the model checker's state graph."""
 
     label: str | Message
     action: Callable[[Host], None]
@@ -92,7 +92,7 @@ Pair: TypeAlias = tuple[Host, Host]
 
 
 class Checker:
-    """Checks the design, or the design without one of its rules."""
+    """Model-checks the tunnel reset protocol, optionally without one of its rules."""
 
     def __init__(self, faults: Faults, omitted: Rule | None = None) -> None:
         self._faults = faults
@@ -185,7 +185,7 @@ class Checker:
         return State((frozen_peer, outcome.frozen), relevant, faults)
 
     def _deadlines_until_up(self, state: State) -> int | None:
-        """Return the most deadlines that healing takes from a state; None if it may never end."""
+        """Return the most timeouts that recovery takes from a state; None if it may never end."""
         counts = []
         for lower_key in HOSTS:
             hosts = self._thaw_both(state)
@@ -307,7 +307,7 @@ def _run_until_quiet(hosts: Pair, lower_key: int) -> bool:
 
 
 def _catch_up(host: Host, peer: Host, *, has_lower_key: bool) -> None:
-    """Take the steps of a host whose application keeps sending."""
+    """Take all steps that need no timeout, for a host whose application keeps sending."""
     if host.device_key != host.registered_key:
         host.switch_key()
     if host.mapped_key != peer.registered_key:

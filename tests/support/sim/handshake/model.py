@@ -19,7 +19,7 @@ CLOCK_TICK = 10
 
 
 class Rule(Enum):
-    """A rule of the design. A test leaves it out to show that it is needed."""
+    """A rule of the tunnel reset protocol. A test omits it to show that it is needed."""
 
     ECHO = auto()  # A sync is consent only if it echoes our newest number.
     GONE = auto()  # The peer stays off the interface until it has removed us too.
@@ -186,13 +186,13 @@ class Host:
             self._begin()
 
     def reset_alone(self) -> None:
-        """Give up waiting for the peer's consent."""
+        """Reset the tunnel unilaterally, without waiting further for the peer's consent."""
         agreement = self._agreement()
         agreement.give_up()
         self._follow(agreement)
 
     def restart(self) -> None:
-        """Lose the agent's memory. The up set and the interface stay."""
+        """Restart the agent, which loses its memory. The up set and the interface stay."""
         self.ours = 0
         self.theirs = 0
         self.seen_session = self.current

@@ -9,7 +9,7 @@ from wgmap_cluster.log.raft.node import RaftNode
 
 
 class ViolationError(BaseException):
-    """An invariant is broken; not to be caught by the guard around apply."""
+    """A Raft invariant is violated. The exception guard around ``apply`` must not catch it."""
 
 
 @dataclass

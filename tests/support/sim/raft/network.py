@@ -119,7 +119,7 @@ class Network:
         self.changed(right, left)
 
     def close(self, server: str, other: str) -> None:
-        """One end closes; the other one learns at once, or by silence."""
+        """Close one end of a connection; the other end notices at once, or by a timeout."""
         connection = self._connections.get(frozenset((server, other)))
         if connection is None or not connection.open[server]:
             return

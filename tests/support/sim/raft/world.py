@@ -38,7 +38,7 @@ WAL = Path("/") / WAL_NAME
 
 
 class Machine:
-    """Keeps its commands with their indices."""
+    """A Raft state machine that records each applied command with its log index."""
 
     def __init__(self, name: str, checks: Checks) -> None:
         self._name = name
@@ -54,8 +54,8 @@ class Machine:
         rows = list(self.rows)
         return (msgpack.packb(rows[start : start + 7]) for start in range(0, len(rows), 7))
 
-    def load(self, pieces: Iterator[bytes]) -> Callable[[], None]:
-        rows = [tuple(row) for piece in pieces for row in msgpack.unpackb(piece)]
+    def load(self, chunks: Iterator[bytes]) -> Callable[[], None]:
+        rows = [tuple(row) for chunk in chunks for row in msgpack.unpackb(chunk)]
 
         def install() -> None:
             self.rows = rows
@@ -65,7 +65,7 @@ class Machine:
 
 
 class _Job(Future[None]):
-    """A job that takes a while, and writes or loads its snapshot at its end."""
+    """A simulated background job that writes or loads a snapshot after a delay."""
 
     def __init__(self, world: "World", work: Callable[[], None]) -> None:
         super().__init__()
@@ -272,7 +272,7 @@ class World:
         return self.rng.choice(list(self.servers.values()))
 
     def _cut(self, victim: Server) -> None:
-        """Cut a server off: from some or all, in one direction or both."""
+        """Partition a server from some or all others, in one direction or both."""
         directions = self.rng.choice((1, 2, 3))
         for other in self.servers:
             if other != victim.name and self.rng.random() < 0.7:
@@ -295,7 +295,7 @@ class World:
             self._change(leading[0], self.rng.choice(self.members))
 
     def _change(self, leader: RaftNode, member: Member) -> None:
-        """Remove a server that is there, add one that is not."""
+        """Toggle a server's membership: remove it from the cluster, or add it if it is absent."""
         members = leader.membership.members
         if member in members and len(members) <= len(self.servers) - 1:
             return  # At most one server is removed at a time.

@@ -18,7 +18,7 @@ def main() -> int:
     options = parser.parse_args()
     logging.disable()
     # As in tests, work is free: a tenant's budget would otherwise follow this machine's speed.
-    patch("wgmap_cluster.rate_limit.thread_time", float).start()
+    patch("wgmap_cluster.runtime.rate_limit.thread_time", float).start()
     end = time.monotonic() + 60 * options.minutes
     played = 0
     failed = []

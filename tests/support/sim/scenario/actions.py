@@ -1,4 +1,4 @@
-"""All that can happen in the random scenario. An action returns a description of itself.
+"""The events and faults of the random scenario. Each action returns its own description.
 
 To add a feature or a fault, write its action, list it in ACTIONS, and end the fault in ``heal``.
 """
@@ -201,7 +201,7 @@ def toggle_quorum(site: Site, _: Host) -> object:
 
 
 def lie(site: Site, _: Host) -> object:
-    """Steal a client's disk and some servers, and pose as one host towards another."""
+    """Compromise a client's disk and some servers, and impersonate one host to another."""
     lab = site.lab
     rng = site.rng
     stolen = rng.choice(site.clients)
@@ -275,7 +275,7 @@ def expire(site: Site, host: Host) -> object:
 
 
 def revoke(site: Site, _: Host) -> object:
-    """Revoke the last client, whose agent then goes on as a thief's would."""
+    """Revoke the last client, whose agent then keeps running as an attacker's would."""
     host = site.clients[-1]
     if host not in site.revoked:
         site.revoked.append(host)
@@ -336,7 +336,7 @@ def possible_actions(site: Site) -> tuple[Action, ...]:
 
 
 def _expel(site: Site, thief: Thief) -> None:
-    """Disconnect a thief, which may have replaced the sessions of the stolen key.
+    """Disconnect an attacker, which may have replaced the sessions of the stolen key.
 
     WireGuard repairs such a session only after 15 s of unanswered packets.
     """

@@ -1,6 +1,6 @@
-"""The promises by which the random scenario is judged, besides the lab's own ``Invariants``.
+"""The checks that judge a run of the random scenario, besides the lab's own ``Invariants``.
 
-The numbers are those of the invariants in docs/architecture.md.
+The numbers are those of the invariants in docs/internals/architecture.md.
 """
 
 from collections.abc import Sequence
@@ -19,17 +19,17 @@ ANSWERED = 2  # The last pings must all be answered; earlier ones may have to re
 
 
 def check_tenants_apart(site: Site) -> None:
-    """10: no host has a peer of another tenant, or has received a packet from one."""
+    """Check that no host has a peer or a packet of another tenant (invariant 10)."""
     for host in site.lab.hosts:
-        for stranger in site.lab.hosts:
-            if stranger.tenant != host.tenant:
-                assert stranger.data_key not in host.data.peers, f"{host} knows {stranger}"
-                leaked = stranger.app.pings.keys() & host.app.received
-                assert not leaked, f"{host} has packets of {stranger}"
+        for other_host in site.lab.hosts:
+            if other_host.tenant != host.tenant:
+                assert other_host.data_key not in host.data.peers, f"{host} knows {other_host}"
+                leaked = other_host.app.pings.keys() & host.app.received
+                assert not leaked, f"{host} has packets of {other_host}"
 
 
 def check_thieves(site: Site) -> None:
-    """No thief has read or forged a packet of another host than its stolen one."""
+    """Check that no attacker has read or forged a packet of a host that it did not steal."""
     for thief in site.thieves:
         foreign = thief.read - {thief.host.eid}
         assert not foreign, f"a thief has read packets for {foreign}"
@@ -37,7 +37,10 @@ def check_thieves(site: Site) -> None:
 
 
 def check_mappings(site: Site) -> None:
-    """2 and 12: the log has each host's last key and address, and the right holder."""
+    """Check that the log has each host's last key and address, and the right holder.
+
+    These are invariants 2 and 12.
+    """
     lab = site.lab
     for host in filter(site.is_served, lab.hosts):
         keys = {locator.key for record in lab.records_of(host) for locator in record.locators}
@@ -52,7 +55,7 @@ def check_mappings(site: Site) -> None:
 
 
 def check_tunnels(site: Site) -> None:
-    """9 and 11: an open tunnel has no right that has ended, even if it has had no traffic since."""
+    """Check that no open tunnel, even an idle one, has a withdrawn right (invariants 9, 11)."""
     for host in filter(site.is_served, site.lab.hosts):
         for peer in site.neighbours(host):
             if host.tunnel_state(peer) in {"up", "silent"}:
@@ -61,7 +64,10 @@ def check_tunnels(site: Site) -> None:
 
 
 def check_gateways(site: Site) -> None:
-    """9 and 11: both members have exactly the served devices, and no right that has ended."""
+    """Check that both members have exactly the served devices, and no withdrawn right.
+
+    These are invariants 9 and 11.
+    """
     for member in site.members:
         for device in site.devices:
             is_known = device.key in member.devices.peers
@@ -76,7 +82,10 @@ def check_gateways(site: Site) -> None:
 
 
 def check_traffic(site: Site) -> None:
-    """Every allowed pair talks with exactly its rights (11), and no other pair does (9)."""
+    """Check that exactly the allowed pairs of hosts connect, with exactly their rights.
+
+    These are invariants 9 and 11.
+    """
     pings = {
         (host, peer): host.app.ping_every(1.0, peer.eid, PINGS)
         for host in site.lab.hosts
@@ -101,7 +110,10 @@ def check_traffic(site: Site) -> None:
 
 
 def check_device_traffic(site: Site) -> None:
-    """The same for devices. The hosts have just talked, so no ping has to repair a tunnel."""
+    """Check that exactly the allowed pairs with a device connect, with exactly their rights.
+
+    The hosts have just exchanged traffic, so no ping has to repair a tunnel.
+    """
     pings = {
         (client, server): client.app.ping_every(1.0, server.eid, ANSWERED)
         for client, server in site.device_pairs()
@@ -116,7 +128,10 @@ def check_device_traffic(site: Site) -> None:
 
 
 def check_quiet(site: Site) -> None:
-    """6: once the traffic has ended, no packet waits, and only a NAT gets keepalives."""
+    """Check that after the traffic no packet is queued, and only NATs get keepalives.
+
+    This is invariant 6.
+    """
     site.lab.run(QUIET_S)
     gateways = site.lab.network.gateways
     for host in site.lab.hosts:

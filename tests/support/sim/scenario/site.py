@@ -25,7 +25,7 @@ PRINTER = ip_address("10.66.200.7")
 
 
 class Rule(NamedTuple):
-    """The nodes with one tag may open a port at those with another."""
+    """An access rule: nodes with one tag may connect to a port of nodes with another tag."""
 
     source: str
     destination: str
@@ -40,8 +40,8 @@ class Site:
     Attributes:
         rng: Makes the scenario's choices. The network has its own, for loss and jitter.
         numbers: Unused numbers for keys and addresses.
-        devices: All that were ever enrolled. A revoked one goes on as a thief's would.
-        thieves: All that have stolen a server. Only a signed site gets any.
+        devices: All that were ever enrolled. A revoked one goes on as an attacker's would.
+        thieves: All attackers that took a server. Only a signed site gets any.
         policies: The rules of each tenant that has a policy.
     """
 
@@ -135,7 +135,7 @@ class Site:
         }
 
     def pool_of(self, host: Host) -> list[Device]:
-        """Return the devices for which a host speaks. A standby has the rights of the holder."""
+        """Return the devices that a gateway member serves. A standby has the holder's rights."""
         return self.enrolled_devices if host in self.members else []
 
     def may_meet(self, first: Host, second: Host) -> bool:

@@ -16,7 +16,9 @@ def unjoined(directory: Path, text: str) -> str:
     return str(path)
 
 
-def test_a_host_needs_no_identity_and_no_gateway_key(tmp_path: Path) -> None:
+def test_check_config_accepts_a_file_without_an_identity_or_gateway_key_file(
+    tmp_path: Path,
+) -> None:
     text = 'overlay = ["172.16.0.0/12"]\n[gateway]\nkey_file = "/absent"'
     assert main(["check-config", unjoined(tmp_path, text)]) == 0
     assert [path.name for path in tmp_path.iterdir()] == ["candidate"]
@@ -31,7 +33,7 @@ def test_a_host_needs_no_identity_and_no_gateway_key(tmp_path: Path) -> None:
         ('name = "web1"', "agent.name"),
     ],
 )
-def test_an_invalid_value_is_refused_with_its_key(
+def test_check_config_rejects_an_invalid_value_and_names_the_setting(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], text: str, key: str
 ) -> None:
     assert main(["check-config", unjoined(tmp_path, text)]) == 2
@@ -42,7 +44,7 @@ def test_a_missing_file_is_refused(tmp_path: Path) -> None:
     assert main(["check-config", str(tmp_path / "absent")]) == 2
 
 
-def test_a_joined_hosts_file_must_fit_its_identity(
+def test_check_config_rejects_an_overlay_that_excludes_the_joined_hosts_prefix(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     joined = identity(prefixes=["172.16.1.1/32"], overlay=["172.16.0.0/12"])
@@ -52,7 +54,9 @@ def test_a_joined_hosts_file_must_fit_its_identity(
 
 
 @pytest.mark.parametrize(("seat", "code"), [(2, 0), (3, 2)])
-def test_a_shared_gateways_file_has_its_own_model(tmp_path: Path, seat: int, code: int) -> None:
+def test_check_config_with_tenants_validates_a_shared_gateways_file(
+    tmp_path: Path, seat: int, code: int
+) -> None:
     path = tmp_path / "candidate"
     path.write_text(f"{TENANTS}seat = {seat}\n")
     assert main(["check-config", "--tenants", str(path)]) == code

@@ -33,7 +33,7 @@ def path(tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize("before", FILES.values(), ids=FILES.keys())
-def test_other_settings_and_comments_stay(path: Path, before: str) -> None:
+def test_writing_a_setting_preserves_other_settings_and_comments(path: Path, before: str) -> None:
     if before:
         path.write_text(before)
     offer_routes(path, [LAN], is_managed=True)
@@ -46,20 +46,24 @@ def test_other_settings_and_comments_stay(path: Path, before: str) -> None:
     assert path.read_text().count("# ours") == before.count("# ours")
 
 
-def test_a_single_address_is_no_route(path: Path) -> None:
+def test_a_single_address_is_rejected_as_an_offered_route(path: Path) -> None:
     with pytest.raises(ConfigError, match="is a single address"):
         offer_routes(path, ["192.168.1.1"], is_managed=False)
 
 
 @pytest.mark.parametrize("before", [b"[agent", b"agent = 1", b"\xff"])
-def test_an_invalid_file_is_named_and_left_alone(path: Path, before: bytes) -> None:
+def test_an_invalid_config_file_is_named_in_the_error_and_not_modified(
+    path: Path, before: bytes
+) -> None:
     path.write_bytes(before)
     with pytest.raises(ConfigError, match=path.name):
         set_control_port(path, 443)
     assert path.read_bytes() == before
 
 
-def test_a_full_disk_leaves_the_former_file(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_write_to_a_full_disk_leaves_the_old_config_file_intact(
+    path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     path.write_text("# ours")
     monkeypatch.setattr("os.fsync", Mock(side_effect=OSError(errno.ENOSPC, "disk full")))
     with pytest.raises(ConfigError, match="disk full"):
@@ -81,7 +85,7 @@ def test_the_agents_user_can_read_the_file_despite_a_strict_umask(path: Path) ->
     assert (stat.S_IMODE(path.stat().st_mode), path.stat().st_gid) == (0o640, group)
 
 
-def test_a_symbolic_link_to_the_file_stays(path: Path) -> None:
+def test_a_setting_written_through_a_symlink_changes_the_target_file(path: Path) -> None:
     link = path.with_name("link.toml")
     link.symlink_to(path)
     set_control_port(link, 443)

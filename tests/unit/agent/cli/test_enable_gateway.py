@@ -21,7 +21,7 @@ IDENTITY = identity(name="gw1", prefixes=["172.16.1.1/32"], overlay=["172.16.0.0
 
 
 class Host:
-    """A member whose gateway runs if it finds KEY when it is restarted."""
+    """A fake group member, whose gateway starts if it finds KEY when the agent is restarted."""
 
     def __init__(self, directory: Path) -> None:
         self.path = write_files(directory, IDENTITY, names={"domain": "acme.internal"})
@@ -60,7 +60,7 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Host:
     return made
 
 
-def test_the_resolver_forwards_none_of_the_tenants_names(host: Host) -> None:
+def test_dnsmasq_does_not_forward_the_tenants_domain_upstream(host: Host) -> None:
     gateway.enable(host.path, KEY.encode())
     lines = set(host.path.with_name("dnsmasq.conf").read_text().splitlines())
     assert {"local=/acme.internal/", "rev-server=172.16.0.0/12"} <= lines
@@ -69,12 +69,12 @@ def test_the_resolver_forwards_none_of_the_tenants_names(host: Host) -> None:
     assert [line for line in lines if "listen" in line] == ["listen-address=172.16.128.1"]
 
 
-def test_the_sandbox_is_opened_for_the_gateway(host: Host) -> None:
+def test_a_systemd_drop_in_allows_pidfd_getfd_for_the_gateway(host: Host) -> None:
     gateway.enable(host.path, KEY.encode())
     assert "SystemCallFilter=pidfd_getfd" in gateway.DROP_IN_FILE.read_text().splitlines()
 
 
-def test_a_wrong_key_does_not_replace_the_right_one(host: Host) -> None:
+def test_a_wrong_gateway_key_does_not_overwrite_the_saved_key(host: Host) -> None:
     gateway.enable(host.path, KEY.encode())
     with pytest.raises(ConfigError, match="not the key of access"):
         gateway.enable(host.path, PrivateKey.generate().encode())
@@ -104,7 +104,7 @@ def test_a_failed_start_is_reported_and_a_second_run_replaces_the_key(
     assert gateway.enable(host.path, KEY.encode())["is_running"]
 
 
-def test_a_gateway_that_runs_on_an_unregistered_host_is_no_success(
+def test_enable_gateway_fails_while_the_host_is_not_registered(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     host.status["registered"] = False
@@ -122,7 +122,9 @@ def test_a_gateway_that_runs_on_an_unregistered_host_is_no_success(
     ],
     ids=["no key", "no group", "no gateway key"],
 )
-def test_a_refusal_changes_nothing(host: Host, key: str, group: object, error: str) -> None:
+def test_a_rejected_group_or_key_leaves_all_files_unchanged(
+    host: Host, key: str, group: object, error: str
+) -> None:
     host.status["group"] = group
     before = host.path.read_text()
     with pytest.raises(ConfigError, match=error):
@@ -132,7 +134,7 @@ def test_a_refusal_changes_nothing(host: Host, key: str, group: object, error: s
     ]
 
 
-def test_a_repetition_rewrites_and_restarts_nothing(host: Host) -> None:
+def test_a_second_enable_gateway_rewrites_no_file_and_restarts_no_unit(host: Host) -> None:
     files = host.path, host.path.with_name(gateway.KEY_FILE), host.path.with_name("dnsmasq.conf")
     assert gateway.enable(host.path, KEY.encode())["changed"]
     before = [(file.stat().st_ino, file.stat().st_mtime_ns) for file in files]
@@ -141,7 +143,7 @@ def test_a_repetition_rewrites_and_restarts_nothing(host: Host) -> None:
     assert host.restarted == ["wgmap-agent.service", gateway.RESOLVER_UNIT]
 
 
-def test_a_repetition_starts_a_stopped_resolver(host: Host) -> None:
+def test_a_second_enable_gateway_starts_a_stopped_resolver(host: Host) -> None:
     gateway.enable(host.path, KEY.encode())
     host.restarted.clear()
     assert gateway.enable(host.path, KEY.encode())["changed"]

@@ -34,7 +34,7 @@ def test_a_host_that_was_enrolled_by_hand_needs_no_invitation(config: Path) -> N
     join_once(config, missing)
 
 
-def test_the_variable_counts_only_if_the_file_is_missing(
+def test_the_invitation_variable_is_used_only_if_the_invitation_file_is_missing(
     config: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(INVITATION_VARIABLE, "hello")

@@ -28,7 +28,7 @@ KEEP = f"--local-network {OFFICE} --local-network {BRIDGE}"
 
 @pytest.fixture(autouse=True)
 def office(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Put the host into both networks, with stubs for the servers and for the agent."""
+    """Give the host two local networks inside the overlay, and stub the servers and the agent."""
     underlay = Underlay((), {ip_network(OFFICE): "eth0", ip_network(BRIDGE): "docker0"}, 0)
     monkeypatch.setattr(local_networks, "_read_underlay", AsyncMock(return_value=underlay))
     monkeypatch.setattr(join_client, "read_invitation", lambda _: INVITATION)
@@ -42,7 +42,9 @@ def run_join(directory: Path, options: str) -> Result:
 
 
 @pytest.mark.parametrize("options", ["", "--force"])
-def test_join_stops_at_hidden_networks_and_names_both_choices(tmp_path: Path, options: str) -> None:
+def test_join_fails_if_the_overlay_hides_a_local_network_and_names_both_options(
+    tmp_path: Path, options: str
+) -> None:
     error = run_join(tmp_path, options).exception
     assert isinstance(error, ConflictError)
     assert f"{OFFICE} on eth0, {BRIDGE} on docker0" in str(error)
@@ -53,17 +55,19 @@ def test_join_stops_at_hidden_networks_and_names_both_choices(tmp_path: Path, op
 @pytest.mark.parametrize(
     ("options", "kept"), [(KEEP, [OFFICE, BRIDGE]), ("--no-local-networks", [])]
 )
-def test_join_saves_either_choice(tmp_path: Path, options: str, kept: list[str]) -> None:
+def test_join_saves_the_given_local_networks_or_an_empty_list(
+    tmp_path: Path, options: str, kept: list[str]
+) -> None:
     assert "Started." in run_join(tmp_path, options).output
     underlay = config.load(tmp_path / "agent.toml").underlay
     assert underlay.has_chosen
     assert [*map(str, underlay.local_networks)] == kept
 
 
-def test_a_router_joins_without_a_choice_and_makes_none(tmp_path: Path) -> None:
+def test_a_router_that_offers_its_lans_joins_without_setting_local_networks(tmp_path: Path) -> None:
     assert "Started." in run_join(tmp_path, f"--route {OFFICE} --route {BRIDGE}").output
     assert not config.load(tmp_path / "agent.toml").underlay.has_chosen
 
 
-def test_join_refuses_both_choices_at_once(tmp_path: Path) -> None:
+def test_join_rejects_local_network_together_with_no_local_networks(tmp_path: Path) -> None:
     assert "not both" in str(run_join(tmp_path, f"{KEEP} --no-local-networks").exception)

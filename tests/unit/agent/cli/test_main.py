@@ -20,7 +20,7 @@ from wgmap_agent.cli.formatting import format_duration, format_full_status, form
 from wgmap_agent.config import load
 from wgmap_agent.host.control_client import Json, parse
 from wgmap_agent.host.store import CONTROL_KEY, DATA_KEY
-from wgmap_agent.tenants import status as machine_status
+from wgmap_agent.shared_gateway import status as machine_status
 
 SERVER: Json = {"name": "ms1", "control": "fd77::1", "rtt_ms": 1.25, "preferred": True}
 PEER: Json = {
@@ -91,7 +91,7 @@ async def test_options_work_before_and_after_the_subcommand(
             assert json.loads(capsys.readouterr().out) == STATUS
 
 
-async def test_people_read_it_and_scripts_get_exit_codes(
+async def test_query_commands_print_readable_text_and_return_exit_codes(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     socket = ("--socket", str(tmp_path / "agent.sock"))
@@ -146,7 +146,7 @@ def test_status_begins_with_the_host_and_shows_peers_by_name() -> None:
 
 
 @pytest.mark.parametrize("label", ["laptop", "10.66.9.1"])
-def test_an_unreachable_peer_is_not_healthy_and_is_listed_first(label: str) -> None:
+def test_an_unreachable_peer_degrades_the_status_and_is_listed_first(label: str) -> None:
     laptop = {**PEER, "name": "laptop", "eids": ["10.66.9.1/32"], "state": "idle"}
     text = format_status(
         STATUS | {"problems": [unreachable(label)], "peers": [*[PEER] * 9, laptop]}
@@ -175,7 +175,7 @@ def test_many_unreachable_peers_are_summed_up_after_the_problems_of_the_host() -
         ({"problems": STATUS["problems"]}, 1),
     ],
 )
-async def test_the_check_needs_a_registered_host_without_a_problem_of_its_own(
+async def test_status_check_succeeds_only_for_a_registered_host_without_local_problems(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, changes: Json, code: int
 ) -> None:
     monkeypatch.setitem(ANSWERS, ("status", None), {"ok": STATUS | changes})
@@ -207,7 +207,7 @@ def test_wrong_usage_is_exit_code_2(arguments: tuple[str, ...]) -> None:
 
 
 @pytest.mark.parametrize("command", ["run", "down"])
-def test_a_wrong_configuration_is_one_line_and_exit_code_2(
+def test_an_invalid_configuration_prints_one_error_line_and_exits_with_2(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], command: str
 ) -> None:
     path = tmp_path / "agent.toml"
@@ -224,28 +224,28 @@ def test_a_wrong_configuration_is_one_line_and_exit_code_2(
 def test_keygen_makes_keys_once_and_prints_the_public_ones(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    folder = tmp_path / "state"
-    assert program.main(["keygen", "--dir", str(folder), "--json"]) == 0
+    directory = tmp_path / "state"
+    assert program.main(["keygen", "--dir", str(directory), "--json"]) == 0
     names: dict[str, Any] = json.loads(capsys.readouterr().out)
     assert set(names) == {"control_key", "data_key"}
-    assert program.main(["keygen", "--dir", str(folder)]) == 0
+    assert program.main(["keygen", "--dir", str(directory)]) == 0
     assert capsys.readouterr().out == "".join(f'{name} = "{key}"\n' for name, key in names.items())
     for name in (CONTROL_KEY, DATA_KEY):
-        assert (folder / name).stat().st_mode & 0o777 == 0o600
+        assert (directory / name).stat().st_mode & 0o777 == 0o600
 
 
-def test_durations_as_wireguard_writes_them() -> None:
+def test_durations_are_formatted_as_in_wg_show() -> None:
     found = [format_duration(seconds) for seconds in (0.4, 1, 86400 * 2 + 61)]
     assert found == ["0 seconds", "1 second", "2 days, 1 minute, 1 second"]
 
 
-def test_a_request_of_brackets_is_refused() -> None:
+def test_a_control_socket_request_of_deeply_nested_json_is_rejected() -> None:
     """An unexpected exception would terminate the agent."""
     with pytest.raises(ConfigError, match="JSON object"):
         parse(b"[" * 4000)
 
 
-def test_the_status_of_a_shared_gateways_machine_is_that_of_its_tenants(
+def test_status_on_a_shared_gateway_machine_shows_its_tenants(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     for name in ("CONFIG", "SOCKET", "TENANTS_CONFIG"):

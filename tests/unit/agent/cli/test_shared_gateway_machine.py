@@ -19,7 +19,7 @@ LIST_KEYS = "wgmap.net.nftables.nftsets.list_keys"
 
 @pytest.fixture
 def config(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Return the file of a machine whose firewall forwards nothing."""
+    """Return the supervisor's configuration path, on a machine whose firewall forwards nothing."""
     keys = f"{PrivateKey.generate().encode()}\n" * 2
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(keys.encode())))
     monkeypatch.setattr("os.geteuid", lambda: 0)
@@ -43,7 +43,7 @@ def set_up(config: Path) -> None:
     assert enable(config, *options) == 0
 
 
-def test_the_first_run_names_its_options_and_the_obstacles(
+def test_first_enable_tenants_names_missing_options_and_warns_of_blocked_traffic(
     config: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert enable(config) != 0
@@ -54,14 +54,14 @@ def test_the_first_run_names_its_options_and_the_obstacles(
     assert "--client-network" in printed
 
 
-def test_a_later_run_changes_one_setting(config: Path) -> None:
+def test_a_later_enable_tenants_changes_only_the_given_setting(config: Path) -> None:
     set_up(config)
     before = read(config)
     assert enable(config, "--client-network=100.64.0.0/10") == 0
     assert read(config) == before | {"client_networks": ["100.64.0.0/10"]}
 
 
-def test_doctor_does_not_tell_the_machine_to_join(config: Path) -> None:
+def test_doctor_does_not_tell_a_shared_gateway_machine_to_join(config: Path) -> None:
     set_up(config)
     findings = doctor.check(config.with_name("agent.toml"))
     assert [each.check for each in findings if each.verdict != "ok"] == ["firewall", "supervisor"]
@@ -94,7 +94,7 @@ def test_doctor_warns_that_exits_forward_nothing_with_only_an_ipv6_default_route
     assert "exit" in [each.check for each in findings if each.verdict != "ok"]
 
 
-def test_a_run_without_options_keeps_the_files_as_they_were_written(config: Path) -> None:
+def test_enable_tenants_without_options_does_not_rewrite_the_files(config: Path) -> None:
     set_up(config)
     text = f"# a comment\n{config.read_text()}"
     config.write_text(text)
@@ -103,10 +103,10 @@ def test_a_run_without_options_keeps_the_files_as_they_were_written(config: Path
     assert (config.read_text(), config.with_suffix(".token").read_text()) == (text, "no newline")
 
 
-def test_a_disabled_machine_is_marked_until_it_is_enabled(
+def test_disable_tenants_writes_a_marker_file_and_enable_tenants_removes_it(
     config: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("wgmap_agent.tenants.supervisor.remove_all", Mock())
+    monkeypatch.setattr("wgmap_agent.shared_gateway.supervisor.remove_all", Mock())
     set_up(config)
     assert main.main(["disable-tenants", f"--config={config}"]) == 0
     assert config.with_name("tenants.disabled").exists()

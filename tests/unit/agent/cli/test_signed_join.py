@@ -1,4 +1,4 @@
-"""Joining with a signed invitation, and the files with which a host stays signed."""
+"""Joining with a signed invitation, and the saved credentials that keep a host signed."""
 
 import asyncio
 import json
@@ -17,7 +17,7 @@ from wgmap.cli.exit import finish
 from wgmap.config import to_toml
 from wgmap.daemon.metrics.families import render
 from wgmap.errors import ConfigError, UnavailableError
-from wgmap.protocol import following, joining
+from wgmap.protocol import assignments, joining
 from wgmap.protocol.joining import Answer, Invitation, InvitationError, InvitedServer, Status
 from wgmap.protocol.trust import Credentials
 from wgmap_agent import config
@@ -54,7 +54,7 @@ class Host:
         join.join_once(self.path, file)
 
     def credentials(self) -> Credentials | None:
-        """Return those with which an agent starts."""
+        """Return the saved credentials that the agent would load at its start."""
         service = Service(self.path)
         service.store.close()
         return service.trust.credentials if service.trust else None
@@ -71,7 +71,7 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Host:
     return host
 
 
-def test_the_start_of_an_invitation_tells_whether_it_is_signed() -> None:
+def test_an_invitations_version_prefix_must_match_whether_it_is_signed() -> None:
     assert SIGNED.write().startswith("wgmap2")
     for word in ("wgmap1" + SIGNED.write()[6:], "wgmap2" + UNSIGNED.write()[6:]):
         with pytest.raises(InvitationError):
@@ -79,7 +79,9 @@ def test_the_start_of_an_invitation_tells_whether_it_is_signed() -> None:
 
 
 @pytest.mark.parametrize("mode", ["join", "join_once"])
-def test_a_host_joins_signed_and_takes_no_smaller_overlay(host: Host, mode: str) -> None:
+def test_a_signed_join_rejects_an_overlay_smaller_than_the_certified_one(
+    host: Host, mode: str
+) -> None:
     enrol = getattr(host, mode)
     lie = Answer(Status.JOINED, to_toml(identity(overlay=[ADDRESS])))
     host.servers.side_effect = [lie, lie, host.servers.return_value]
@@ -95,14 +97,16 @@ def test_a_host_joins_signed_and_takes_no_smaller_overlay(host: Host, mode: str)
     assert host.trust_file.stat().st_mode & 0o777 == 0o600
 
 
-def test_the_temporary_tunnel_gets_no_part_of_the_overlay(host: Host) -> None:
+def test_an_invitation_whose_control_prefix_overlaps_the_overlay_is_rejected(host: Host) -> None:
     with pytest.raises(ConfigError, match="overlaps the overlay"):
         host.join(replace(SIGNED, prefix=0xFD66 << 48))
     host.servers.assert_not_called()
 
 
 @pytest.mark.parametrize("mode", ["join", "join_once"])
-def test_no_server_chooses_the_control_prefix(host: Host, mode: str) -> None:
+def test_a_signed_host_rejects_a_control_prefix_that_it_has_not_configured(
+    host: Host, mode: str
+) -> None:
     """The prefix is routed to the servers, and could be that of the host's resolver."""
     enrol = getattr(host, mode)
     lan = "fd00::/64"
@@ -123,7 +127,7 @@ def test_no_server_chooses_the_control_prefix(host: Host, mode: str) -> None:
     [Answer(Status.REFUSED, "\x1bcno\r"), Answer(Status.JOINED, '"\\u001bcno\\n" = 1')],
     ids=["refusal", "key in the identity"],
 )
-def test_an_answer_cannot_drive_the_terminal(
+def test_terminal_control_characters_in_a_join_answer_are_escaped(
     host: Host, answer: Answer, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def join() -> int:
@@ -142,7 +146,9 @@ def test_an_answer_cannot_drive_the_terminal(
 @pytest.mark.parametrize(
     "content", [None, b"", b"\xff", RENEWED.write()[:-8].encode()], ids=range(4)
 )
-def test_a_host_without_its_credentials_stops(host: Host, content: bytes | None) -> None:
+def test_a_signed_host_refuses_to_run_without_its_credentials(
+    host: Host, content: bytes | None
+) -> None:
     host.join(SIGNED)
     config_file.set_option(host.path, "signed", False)
     host.trust_file.unlink()
@@ -156,7 +162,7 @@ def test_a_host_without_its_credentials_stops(host: Host, content: bytes | None)
     assert host.credentials() == SIGNED.credentials
 
 
-def test_joining_again_takes_only_a_newer_certificate_for_this_host(host: Host) -> None:
+def test_a_repeated_join_accepts_only_a_newer_certificate_for_the_same_host(host: Host) -> None:
     host.join(SIGNED)
     assert "Started" in host.join(UNSIGNED.signed(RENEWED))
     assert "already" in host.join(SIGNED)
@@ -166,7 +172,7 @@ def test_joining_again_takes_only_a_newer_certificate_for_this_host(host: Host) 
     assert host.credentials() == RENEWED
 
 
-def test_a_host_leaves_its_signer_only_on_purpose(host: Host) -> None:
+def test_changing_the_signer_needs_join_new_and_dropping_it_also_needs_force(host: Host) -> None:
     host.join(SIGNED)
     foreign = UNSIGNED.signed(own_trust(signer=OTHER_SIGNER).credentials)
     with pytest.raises(ConfigError, match="another signer"):
@@ -179,7 +185,9 @@ def test_a_host_leaves_its_signer_only_on_purpose(host: Host) -> None:
     assert host.credentials() is None
 
 
-def test_an_interrupted_join_ends_only_signed(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_interrupted_signed_join_cannot_be_completed_with_an_unsigned_invitation(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def crash_after_credentials(_: Path) -> None:
         if host.trust_file.exists():
             raise InterruptedError
@@ -197,11 +205,11 @@ def test_an_interrupted_join_ends_only_signed(host: Host, monkeypatch: pytest.Mo
 async def test_a_new_certificate_is_saved_and_shown(host: Host) -> None:
     await asyncio.to_thread(host.join, SIGNED)
     service = Service(host.path)
-    assigned = following.Assignment("web1", 0, 1, False, packed(ADDRESS), packed(*OVERLAY), "")
+    assigned = assignments.Assignment("web1", 0, 1, False, packed(ADDRESS), packed(*OVERLAY), "")
     assigned = replace(assigned, certificate=RENEWED.certificate)
     with closing(service.store):
         service.loop = MagicMock()
-        service._on_answer(following.Answer(0, b"", 1, assigned, is_recorded=False))
+        service._on_answer(assignments.Answer(0, b"", 1, assigned, is_recorded=False))
         service.loop = None
     assert host.credentials() == RENEWED
     status = json.loads(json.dumps(ControlSocket(service)._status(), default=str))

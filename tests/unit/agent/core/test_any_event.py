@@ -9,7 +9,7 @@ from support.properties.agent import check_life
 
 
 @pytest.mark.parametrize("seed", [*range(10), *slow(*range(10, 40))])
-def test_no_life_breaks_the_agent(seed: int) -> None:
+def test_no_random_sequence_of_events_breaks_the_agent(seed: int) -> None:
     rng = random.Random(seed)
     for size in (50, 200, 800):
         check_life(rng.randbytes(size))

@@ -1,4 +1,4 @@
-"""Whatever map servers send, in whatever order: nothing raises, and what has a limit keeps it."""
+"""Any messages of map servers, in any order, raise no exception and exceed no limit."""
 
 import random
 
@@ -41,7 +41,7 @@ SETTINGS = Settings(max_lookups=4, max_known_peers=2, unconfirmed_s=60.0)
 
 
 class Walk:
-    """A random life of the parts that talk to map servers."""
+    """A random sequence of events for the components that talk to map servers."""
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
@@ -117,7 +117,7 @@ class Walk:
                 self.nonces = [*self.nonces[-9:], message.nonce]
 
     def take(self, name: str) -> None:
-        """Receive something, and use the peers that it names as the agent would."""
+        """Receive a message, and use the peers that it names as the agent would."""
         message, control = self.message(), self.control
         answer = control.receive(self.now, name, message)
         reading = answer.update if answer else control.records.read(self.now, message.records)
@@ -145,7 +145,7 @@ class Walk:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
-def test_any_messages_in_any_order(seed: int) -> None:
+def test_random_server_messages_raise_no_exception_and_exceed_no_limit(seed: int) -> None:
     walk = Walk(seed)
     for _ in range(300):
         walk.step()

@@ -1,4 +1,4 @@
-"""A whole core in a signed tenant. The test plays a lying map server, and the peers."""
+"""A whole core in a signed tenant. The test plays a compromised map server, and the peers."""
 
 import random
 from dataclasses import replace
@@ -177,7 +177,9 @@ class Victim:
 @each_tenant
 @pytest.mark.parametrize("way", ["answer", "notification", "name"])
 @pytest.mark.parametrize("reason", LIES)
-def test_a_false_record_gets_no_packet(reason: Reason, way: str, is_signed: bool) -> None:
+def test_a_forged_record_attracts_no_packet_in_a_signed_tenant(
+    reason: Reason, way: str, is_signed: bool
+) -> None:
     victim = Victim(is_signed)
     if way == "name":
         nonce = victim.agent._begin_name_contact(0.0, "bob")
@@ -195,7 +197,7 @@ def test_a_false_record_gets_no_packet(reason: Reason, way: str, is_signed: bool
 
 
 @pytest.mark.parametrize("reason", [None, *LIES])
-def test_a_trace_has_the_reason(reason: Reason | None) -> None:
+def test_a_trace_shows_the_reason_for_rejecting_a_proof(reason: Reason | None) -> None:
     victim = Victim()
     traces = victim.agent.trace(0.0, ip_address(BOB_IP))
     victim.flush()
@@ -220,7 +222,7 @@ def test_a_groups_prefix_passes_only_between_its_members() -> None:
         assert victim.accepts(key, BOB_IP) == is_member
 
 
-def test_changing_proofs_cost_only_their_peers_share() -> None:
+def test_a_flood_of_new_proofs_is_rate_limited_per_peer() -> None:
     victim = Victim()
     _, burst = NEW_PROOFS
     for _ in range(3 * burst):
@@ -258,7 +260,9 @@ def test_a_registration_proves_the_current_key_with_the_current_certificate() ->
 
 @each_tenant
 @pytest.mark.parametrize("keys", [[THIEF_KEY], [BOB_KEY, THIEF_KEY]], ids=["at once", "in steps"])
-def test_queued_packets_do_not_follow_a_peer_id(keys: list[PrivateKey], is_signed: bool) -> None:
+def test_queued_packets_do_not_go_to_another_certificate_under_the_same_peer_id(
+    keys: list[PrivateKey], is_signed: bool
+) -> None:
     victim = Victim(is_signed)
     victim.send(BOB_IP)
     victim.answer(TRUTH)
@@ -303,7 +307,9 @@ def test_a_tunnel_outlives_its_peers_new_prefixes_and_keys() -> None:
 
 
 @pytest.mark.parametrize("change", [{"floor": SERIAL}, {"fence": "new"}])
-def test_new_terms_remove_tunnels_and_known_peers(change: dict[str, Any]) -> None:
+def test_a_new_floor_or_fence_removes_excluded_tunnels_and_cached_peers(
+    change: dict[str, Any],
+) -> None:
     victim = Victim()
     mallory = trust_of("mallory", MALLORY_IP, serial=SERIAL - 1, fence="ours")
     stolen = claim(MALLORY_IP, THIEF_KEY, mallory, peer_id=2)
@@ -321,7 +327,9 @@ def test_new_terms_remove_tunnels_and_known_peers(change: dict[str, Any]) -> Non
 
 @pytest.mark.parametrize("is_reboot", [False, True])
 @pytest.mark.parametrize("former_run", ["same terms", "unsigned", "lower floor", "other signer"])
-def test_peers_are_adopted_only_under_the_same_terms(former_run: str, is_reboot: bool) -> None:
+def test_peers_of_a_former_run_are_adopted_only_under_the_same_trust_settings(
+    former_run: str, is_reboot: bool
+) -> None:
     victim = Victim(is_signed=former_run != "unsigned")
     victim.remember(TRUTH)
     if former_run == "lower floor":
@@ -351,8 +359,10 @@ def test_an_adopted_tunnel_continues_only_with_its_own_proof(event: str) -> None
 
 
 @each_tenant
-def test_queued_packets_do_not_follow_a_groups_prefix(is_signed: bool) -> None:
-    """The thief causes a reload, and then leaves Bob's tunnel only the prefix of his group."""
+def test_queued_packets_do_not_go_to_an_attacker_that_takes_over_a_groups_prefix(
+    is_signed: bool,
+) -> None:
+    """The attacker causes a reload, and leaves Bob's tunnel only the prefix of his group."""
     lan = "10.66.9.0/24"
     bob = trust_of("bob", BOB_IP, group_prefixes=(prefix(lan),))
     mallory = trust_of("mallory", MALLORY_IP, group_prefixes=(prefix(lan),))
@@ -412,7 +422,9 @@ def test_a_server_gets_no_relay_prefix_in_the_overlay(is_signed: bool) -> None:
 
 
 @pytest.mark.parametrize("reason", LIES)
-def test_a_rejection_is_a_problem_only_while_it_stops_our_packets(reason: Reason) -> None:
+def test_a_rejected_proof_is_a_status_problem_only_while_it_stops_our_packets(
+    reason: Reason,
+) -> None:
     victim = Victim()
     victim.notify(LIES[reason])
     status = victim.agent.status(victim.now)

@@ -65,7 +65,9 @@ def take_all(queues: FairQueues[M], now: float = 0.0) -> list[bytes]:
         pytest.param(MS1, b"", id="empty"),
     ],
 )
-def test_a_message_waits_for_only_one_about_a_busy_peer(source: IPv6Address, other: bytes) -> None:
+def test_a_message_waits_behind_only_one_message_about_a_flooding_peer(
+    source: IPv6Address, other: bytes
+) -> None:
     queues = filled(*FLOOD)
     queues.add(0.0, Message(source, other))
     assert take_all(queues) == [FLOOD[0], other, *FLOOD[1:]]
@@ -76,7 +78,7 @@ def test_negative_replies_do_not_delay_a_revocation() -> None:
     assert take_all(filled(*replies, REVOCATION)).index(REVOCATION) == 1
 
 
-def test_a_repeat_is_taken_once_and_stays_the_last_word() -> None:
+def test_a_duplicate_server_message_is_dequeued_once_at_its_latest_position() -> None:
     first = about(HONEST, 1)
     second = about(HONEST, 2)
     assert take_all(filled(first, second, first)) == [second, first]
@@ -86,7 +88,7 @@ def test_a_repeat_is_taken_once_and_stays_the_last_word() -> None:
     ("owner", "limit", "kept"),
     [(ServerQueues, "_max_queue_bytes", 3), (fair_queues, "MAX_TOTAL_BYTES", 2)],
 )
-def test_only_the_busy_peer_loses_messages_and_not_its_newest(
+def test_an_overflow_drops_only_the_oldest_messages_about_the_flooding_peer(
     monkeypatch: pytest.MonkeyPatch, owner: object, limit: str, kept: int
 ) -> None:
     flood = [about(HOSTILE, nonce) for nonce in range(10)]
@@ -94,7 +96,7 @@ def test_only_the_busy_peer_loses_messages_and_not_its_newest(
     assert take_all(filled(about(HONEST, 1), *flood)) == [about(HONEST, 1), *flood[-kept:]]
 
 
-def test_a_restart_voids_only_that_servers_earlier_messages() -> None:
+def test_a_server_restart_drops_only_that_servers_earlier_messages() -> None:
     later = about(HOSTILE, 99)
     queues = ServerQueues(Counter())
     messages = [Message(MS2, data) for data in FLOOD[:2]]
@@ -126,7 +128,7 @@ def test_a_sync_overtakes_the_early_packets_of_its_sender() -> None:
     assert take_all(queues).index(sync.data) == 1
 
 
-def test_a_busy_address_delays_few_others() -> None:
+def test_a_flooding_source_address_delays_few_other_sources() -> None:
     """About one address in ``SOURCE_BUCKETS`` shares its queue."""
     queues = backlog(1000)
     others = [early(1000 + number, source=PEER + number) for number in range(1, 101)]
@@ -155,7 +157,7 @@ def test_an_early_message_is_dropped_once_it_has_waited_too_long() -> None:
     assert take_all(queues, MAX_WAIT_S + 0.5) == [early(3).data]
 
 
-def test_forged_sources_and_tiny_messages_fill_only_so_much_memory() -> None:
+def test_memory_stays_bounded_under_spoofed_sources_and_tiny_messages() -> None:
     limit = MAX_TOTAL_BYTES // MESSAGE_OVERHEAD_BYTES
     queues = DataPortQueues(Counter(), SECRET)
     for number in range(2 * limit):

@@ -69,7 +69,7 @@ def test_an_incomplete_packet_has_no_header(packet: bytes) -> None:
 
 
 @given(st.binary(max_size=120))
-def test_any_bytes_are_read_without_an_error(data: bytes) -> None:
+def test_parsing_arbitrary_bytes_as_an_ip_header_raises_no_exception(data: bytes) -> None:
     header = ip.read_header(data)
     assert header is None or header.source.version == header.destination.version
 
@@ -92,7 +92,7 @@ def test_any_bytes_are_read_without_an_error(data: bytes) -> None:
         ("10.66.9.1", "10.66.2.1", "foreign_source"),
     ],
 )
-def test_the_reasons_for_dropping_a_packet(
+def test_each_disallowed_outgoing_packet_gets_its_drop_reason(
     source: str, destination: str, expected: str | None
 ) -> None:
     header = Header(ipaddress.ip_address(source), ipaddress.ip_address(destination))
@@ -143,7 +143,7 @@ def checksum(data: bytes) -> int:
         (v6(), Refusal.PROHIBITED, 1, 1),
     ],
 )
-def test_an_error_goes_to_the_sender_and_quotes_the_packet(
+def test_an_icmp_error_goes_to_the_sender_and_quotes_the_packet(
     packet: bytes, refusal: Refusal, kind: int, code: int
 ) -> None:
     answer = ip.icmp_error(packet, refusal)
@@ -156,7 +156,7 @@ def test_an_error_goes_to_the_sender_and_quotes_the_packet(
     assert checksum(answer[1]) == 0 or header.source.version == 6  # The kernel fills that in.
 
 
-def test_an_error_quotes_no_more_than_the_rfcs_allow() -> None:
+def test_an_icmp_error_quotes_no_more_than_the_rfcs_allow() -> None:
     for packet, header_bytes, max_bytes in (
         (v4(b"x" * 1400), 20, 576),
         (v6(b"x" * 1400), 40, 1280),
@@ -186,7 +186,7 @@ def _fragment_v6(offset: int, next_header: int = UDP, payload: bytes = b"x" * 8)
         pytest.param(b"", id="empty"),
     ],
 )
-def test_ipv4_packets_that_must_not_cause_an_error(packet: bytes) -> None:
+def test_no_icmp_error_is_sent_for_ipv4_packets_that_the_rfcs_exempt(packet: bytes) -> None:
     assert ip.icmp_error(packet, Refusal.UNREACHABLE) is None
 
 
@@ -209,11 +209,11 @@ def test_ipv4_packets_that_must_not_cause_an_error(packet: bytes) -> None:
         pytest.param(v6()[:39], id="short"),
     ],
 )
-def test_ipv6_packets_that_must_not_cause_an_error(packet: bytes) -> None:
+def test_no_icmp_error_is_sent_for_ipv6_packets_that_the_rfcs_exempt(packet: bytes) -> None:
     assert ip.icmp_error(packet, Refusal.UNREACHABLE) is None
 
 
-def test_echo_requests_and_first_fragments_cause_an_error() -> None:
+def test_echo_requests_and_first_fragments_cause_an_icmp_error() -> None:
     echo4 = v4(b"\x08\x00" + b"\0" * 6, protocol=ICMP)
     echo6 = v6(b"\x80\x00" + b"\0" * 6, next_header=ICMPV6)
     first4 = v4(flags=0x2000)

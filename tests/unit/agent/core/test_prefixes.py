@@ -20,7 +20,9 @@ PREFIXES = st.builds(network, st.booleans(), st.integers(0, 7), st.integers(0, 4
 
 
 @given(PREFIXES, PREFIXES)
-def test_overlap_and_inclusion_agree_with_the_ranges(prefix: IPNetwork, other: IPNetwork) -> None:
+def test_prefix_overlap_and_inclusion_agree_with_a_comparison_of_address_ranges(
+    prefix: IPNetwork, other: IPNetwork
+) -> None:
     first = int(prefix.network_address)
     last = int(prefix.broadcast_address)
     other_first = int(other.network_address)
@@ -36,7 +38,7 @@ def test_overlap_and_inclusion_agree_with_the_ranges(prefix: IPNetwork, other: I
 
 @settings(deadline=None, derandomize=True)
 @given(added=st.sets(PREFIXES), removed=st.sets(PREFIXES), asked=PREFIXES)
-def test_searches_agree_with_a_scan(
+def test_prefix_table_searches_agree_with_a_linear_scan(
     added: set[IPNetwork], removed: set[IPNetwork], asked: IPNetwork
 ) -> None:
     table = PrefixTable[IPNetwork]()

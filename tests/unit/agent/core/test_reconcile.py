@@ -51,7 +51,7 @@ def run(kernel: Reconciler, now: float) -> None:
         pass
 
 
-def test_a_thing_comes_after_what_it_needs_and_goes_before_it() -> None:
+def test_entries_are_added_after_their_dependencies_and_removed_before_them() -> None:
     kernel = Reconciler(Timers(), Problems())
     kinds = [one.kind for one in kernel.changes(0.0, DESIRED, ())]
     assert kinds == [Kind.LINK, Kind.PEER, Kind.ROUTE]
@@ -60,7 +60,7 @@ def test_a_thing_comes_after_what_it_needs_and_goes_before_it() -> None:
     assert all(one.new is None for one in gone)
 
 
-def test_only_what_was_touched_is_compared_until_the_host_was_read() -> None:
+def test_only_touched_entries_are_compared_until_the_kernel_state_is_read() -> None:
     kernel, changed = settled(), {**DESIRED, (Kind.LINK, Interface.DATA): 1300}
     assert kernel.changes(1.0, changed, ()) == []
     kernel.on_kernel_state(
@@ -69,7 +69,7 @@ def test_only_what_was_touched_is_compared_until_the_host_was_read() -> None:
     assert len(kernel.changes(2.0, changed, ())) == 1
 
 
-def test_what_others_removed_comes_back_and_what_they_added_goes() -> None:
+def test_foreign_removals_are_restored_and_foreign_additions_are_removed() -> None:
     kernel = settled()
     other = ipaddress.ip_network("10.66.9.9/32")
     found: State = {(Kind.LINK, Interface.DATA): 1420, (Kind.ROUTE, other): ROUTE}
@@ -81,7 +81,7 @@ def test_what_others_removed_comes_back_and_what_they_added_goes() -> None:
     ]
 
 
-def test_a_peer_that_others_removed_comes_back_and_one_that_moved_does_not() -> None:
+def test_a_peer_removed_by_another_program_is_restored_but_a_roamed_endpoint_is_kept() -> None:
     kernel, elsewhere = settled(), Endpoint(ipaddress.ip_address("192.0.2.9"), 51820)
     peer = PeerState(KEY, elsewhere, (PREFIX,), 0, None, 0, 0)
     kernel.on_interface_dump(1.0, 0.9, Interface.DATA, device(peer))
@@ -93,7 +93,7 @@ def test_a_peer_that_others_removed_comes_back_and_one_that_moved_does_not() -> 
     assert (change.old, change.new) == (None, PEER._replace(endpoint=elsewhere))
 
 
-def test_a_change_that_others_undid_shows_though_the_dump_is_the_same() -> None:
+def test_a_change_undone_by_another_program_is_detected_despite_an_identical_dump() -> None:
     kernel, same = settled(), device(PeerState(KEY, HERE, (PREFIX,), 0, None, 0, 0))
     entry, new = (Kind.PEER, (Interface.DATA, KEY)), PEER._replace(keepalive_s=25)
     desired: State = {
@@ -119,14 +119,14 @@ def test_a_peers_removal_waits_only_for_its_own_backoff() -> None:
     assert kernel.change(entry, None) == []
 
 
-def test_a_dump_from_before_a_change_says_nothing() -> None:
+def test_an_interface_dump_older_than_the_last_change_is_ignored() -> None:
     kernel = settled()
     kernel.changes(5.0, {**DESIRED, (Kind.LINK, Interface.TUN): 1420}, [(Kind.LINK, Interface.TUN)])
     kernel.on_interface_dump(5.1, 4.9, Interface.DATA, device())
     assert kernel.changes(5.1, DESIRED, DESIRED) == []
 
 
-def test_what_failed_is_tried_again_and_more_and_more_rarely() -> None:
+def test_a_failed_change_is_retried_with_exponential_backoff() -> None:
     kernel, now, tries = settled(), 1.0, list[float]()
     kernel.on_change_failed(now, StateChange(Kind.ROUTE, PREFIX, None, ROUTE), "no such device")
     while now < 200:
@@ -143,7 +143,7 @@ def test_what_failed_is_tried_again_and_more_and_more_rarely() -> None:
     assert problem.what == "the route to 10.66.2.1/32: no such device"
 
 
-def test_what_fails_for_weeks_is_still_tried_every_minute() -> None:
+def test_a_change_that_fails_for_weeks_is_still_retried_every_minute() -> None:
     kernel, now = settled(), 1.0
     for _ in range(2000):
         kernel.on_change_failed(now, StateChange(Kind.ROUTE, PREFIX, None, ROUTE), "no such device")
@@ -167,7 +167,7 @@ NAMES = {
 
 
 @pytest.mark.parametrize("kind", Kind)
-def test_who_changes_a_thing_again_and_again_is_named(kind: Kind) -> None:
+def test_repeated_foreign_changes_of_an_entry_are_reported_as_a_problem(kind: Kind) -> None:
     kernel, (name, text) = Reconciler(Timers(), Problems()), NAMES[kind]
     for at in range(3):
         assert kernel._problems.all(at) == ()
@@ -181,7 +181,7 @@ def test_who_changes_a_thing_again_and_again_is_named(kind: Kind) -> None:
 
 
 @pytest.mark.parametrize("kind", [Kind.FIREWALL, Kind.UP, Kind.BLOCKED])
-def test_a_table_returns_at_once_however_often_it_is_flushed(kind: Kind) -> None:
+def test_a_flushed_nftables_table_is_restored_without_growing_backoff(kind: Kind) -> None:
     kernel = Reconciler(Timers(), Problems())
     desired: State = {(kind, NAMES[kind][0]): 1}
     [change] = kernel.changes(0.0, desired, ())
@@ -204,7 +204,7 @@ def test_a_removal_that_failed_is_tried_again() -> None:
     assert kernel.changes(1.3, rest, ()) == [change]
 
 
-def test_the_first_comparison_takes_over_what_is_there() -> None:
+def test_the_first_reconciliation_adopts_matching_kernel_state_without_changes() -> None:
     kernel = Reconciler(Timers(), Problems())
     there = PeerState(KEY, HERE, (PREFIX,), 0, None, 0, 0)
     found: State = {(Kind.LINK, Interface.DATA): 1420, (Kind.ROUTE, PREFIX): ROUTE}

@@ -29,7 +29,9 @@ class Recorder:
 
 
 @given(st.lists(st.tuples(st.integers(0, 4), TIMES, st.sampled_from([-1.0, 0.0, 1.5, 3.0]))))
-def test_timers_agree_with_a_dictionary(steps: list[tuple[int, float, float]]) -> None:
+def test_timers_fire_in_order_and_agree_with_a_dictionary_model(
+    steps: list[tuple[int, float, float]],
+) -> None:
     recorder = Recorder()
     expected: dict[object, float] = {}
     for name, at, now in steps:
@@ -55,7 +57,7 @@ def test_a_callback_can_set_and_cancel_timers_that_are_due() -> None:
     assert recorder.run(2.0) == ["c", "d"]
 
 
-def test_only_a_timer_that_is_set_is_hastened() -> None:
+def test_hasten_moves_only_a_timer_that_is_already_set() -> None:
     recorder = Recorder()
     recorder.timers.call_at(5.0, recorder.fire, "a")
     for name, at in (("a", 3.0), ("a", 4.0), ("b", 1.0)):
@@ -78,6 +80,6 @@ def test_a_bounded_dictionary_evicts_the_least_recently_assigned_key() -> None:
     assert entries == {"a": 2, "c": 3}
 
 
-def test_waits_are_doubled_up_to_a_limit() -> None:
+def test_backoff_doubles_up_to_its_limit() -> None:
     waits = [backoff(1.0, 5.0, tries, random.Random(1)) for tries in (0, 1, 2, 3, 5000)]
     assert [round(wait / waits[0]) for wait in waits] == [1, 2, 4, 5, 5]

@@ -1,4 +1,4 @@
-"""A hostile peer that runs its own program can make an agent do only a limited share of work."""
+"""A hostile peer with modified software gets only a limited share of an agent's CPU."""
 
 import itertools
 from dataclasses import replace
@@ -83,7 +83,9 @@ class Attack:
 
 
 @pytest.mark.parametrize("through_server", [False, True])
-def test_contacts_of_a_peer_cause_few_device_changes(through_server: bool) -> None:
+def test_a_flood_of_contacts_from_one_peer_causes_few_interface_changes(
+    through_server: bool,
+) -> None:
     attack = Attack()
 
     def revalidate() -> None:
@@ -125,7 +127,7 @@ def test_new_contacts_do_not_make_the_victim_resend_its_queue_without_limit() ->
     assert WINDOW < attack.count_early_messages(sent) < 1000
 
 
-def test_authentic_messages_count_against_the_share_and_forged_ones_do_not() -> None:
+def test_authentic_messages_count_against_a_peers_cpu_share_and_forged_ones_do_not() -> None:
     attack = Attack()
     seal = attack.greet(CONTACT)
     agent = attack.victim.agent
@@ -143,7 +145,7 @@ def test_authentic_messages_count_against_the_share_and_forged_ones_do_not() -> 
 
 
 @pytest.mark.parametrize("address", ["192.0.2.13", "2001:db8::{:x}", "2001:db8:0:{:x}::1"])
-def test_unknown_contacts_of_one_sender_leave_room_for_others(address: str) -> None:
+def test_unknown_contacts_of_one_sender_leave_buffer_space_for_other_senders(address: str) -> None:
     attack = Attack()
     lab = attack.lab
     victim = attack.victim
@@ -162,7 +164,7 @@ def test_unknown_contacts_of_one_sender_leave_room_for_others(address: str) -> N
     assert victim.app.delivery(packets).lost == 0
 
 
-def test_a_contact_with_the_same_id_displaces_no_other() -> None:
+def test_a_hostile_contact_does_not_displace_another_peers_contact_with_the_same_id() -> None:
     attack = Attack()
     attack.lab.network.faults.append(Fault("data", count=ALWAYS))  # All packets travel early.
     sent = attack.lab.network.capture()
@@ -209,7 +211,9 @@ def test_a_notification_costs_the_same_however_many_tunnels_there_are() -> None:
 
 
 @pytest.mark.parametrize(("port", "is_used"), [(51820, True), (51999, True), (53, False)])
-def test_a_private_address_is_not_used_with_the_port_of_a_service(port: int, is_used: bool) -> None:
+def test_a_peers_private_address_with_a_service_port_is_not_used_as_an_endpoint(
+    port: int, is_used: bool
+) -> None:
     """A peer behind the victim's NAT names a private address, and its relay names the port."""
     lab = Lab(delay=0.001, agents=0, servers=1)
     victim = lab.add_host(1, nat="change")

@@ -57,9 +57,9 @@ from wgmap_agent.host import desired, exit_choice, store
 from wgmap_agent.host.control_client import Json, request
 from wgmap_agent.host.firewall.enforcement import Enforcement
 from wgmap_agent.host.kernel import Changed
+from wgmap_agent.host.kernel_sync import ROUTE_BATCH, KernelSync
 from wgmap_agent.host.loop import End, Loop
 from wgmap_agent.host.store import make_keys
-from wgmap_agent.host.upkeep import ROUTE_BATCH, Upkeep
 
 
 @pytest_asyncio.fixture
@@ -80,7 +80,7 @@ async def ask(agent: Service, op: str, **more: str) -> Json:
     return await asyncio.to_thread(request, agent.config.agent.socket, {"op": op, **more})
 
 
-async def test_a_clock_behind_the_last_run_is_waited_for_and_status_says_so(
+async def test_the_agent_waits_and_reports_a_problem_while_the_clock_is_behind_its_last_run(
     waiting: Service, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """WireGuard peers reject handshakes from an earlier time than the last one."""
@@ -112,7 +112,7 @@ async def test_an_error_that_prevents_the_start_names_its_call(
     await running
 
 
-async def test_nobody_holds_the_operators_socket_up(
+async def test_slow_or_malformed_clients_do_not_block_the_control_socket(
     waiting: Service, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(control_socket, "REQUEST_S", 0.2)
@@ -138,7 +138,9 @@ async def test_nobody_holds_the_operators_socket_up(
         await ask(waiting, "fly")
 
 
-async def test_a_file_that_is_no_socket_is_not_touched(waiting: Service, tmp_path: Path) -> None:
+async def test_a_regular_file_at_the_control_sockets_path_is_an_error_and_is_kept(
+    waiting: Service, tmp_path: Path
+) -> None:
     path = tmp_path / "mine"
     path.write_text("mine")
     section = waiting.config.agent.model_copy(update={"socket": path})
@@ -151,7 +153,9 @@ async def test_a_file_that_is_no_socket_is_not_touched(waiting: Service, tmp_pat
     path.unlink()
 
 
-async def test_a_socket_has_a_path_of_any_length(waiting: Service, tmp_path: Path) -> None:
+async def test_the_control_socket_works_at_a_very_long_path(
+    waiting: Service, tmp_path: Path
+) -> None:
     path = tmp_path / ("long" * 30) / "agent.sock"
     section = waiting.config.agent.model_copy(update={"socket": path})
     waiting._assignments.config = waiting.config.model_copy(update={"agent": section})
@@ -215,7 +219,9 @@ class NoInterfaces(Loop):
         self._kernel.firewall.read_elements = State
         self._kernel.firewall.access.answers = stack.enter_context(NoTun(""))
         empty_host = AsyncMock(return_value=(desired.Underlay((), {}, 0), State()))
-        self._upkeep = Upkeep(self, self._config, self._kernel, Saved(), empty_host, self._on_role)
+        self._kernel_sync = KernelSync(
+            self, self._config, self._kernel, Saved(), empty_host, self._on_role
+        )
         context = Context(Settings(), random.Random(1), EPOCH)
         self.agent = Agent(context, IDENTITY, own, Saved(), State())
         self.names = MagicMock()
@@ -271,13 +277,15 @@ async def test_the_unit_is_ready_once_the_addresses_are_set_although_no_server_a
 
 
 @pytest.mark.usefixtures("alone")
-async def test_a_hidden_network_is_a_problem_until_a_reload_brings_the_owners_choice(
+async def test_a_shadowed_lan_is_a_problem_until_a_reload_sets_local_networks(
     waiting: Service, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class InOffice(NoInterfaces):
         async def open(self, stack: AsyncExitStack, _: object = None) -> None:
             await super().open(stack)
-            self._upkeep.underlay = desired.Underlay((), {ip_network("10.66.50.0/24"): "eth0"}, 0)
+            self._kernel_sync.underlay = desired.Underlay(
+                (), {ip_network("10.66.50.0/24"): "eth0"}, 0
+            )
 
     def has_problem() -> bool:
         return "10.66.50.0/24 on eth0" in str(waiting.problems.all(now()))
@@ -293,7 +301,7 @@ async def test_a_hidden_network_is_a_problem_until_a_reload_brings_the_owners_ch
 
 
 @pytest.mark.usefixtures("alone")
-async def test_an_agent_that_starts_takes_a_new_configuration_and_ends(
+async def test_reload_and_stop_signals_are_obeyed_while_the_agent_is_starting(
     waiting: Service, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A signal may come while WireGuard's processes start."""
@@ -311,7 +319,7 @@ async def test_an_agent_that_starts_takes_a_new_configuration_and_ends(
 
 
 @pytest.mark.usefixtures("alone")
-async def test_an_agent_ends_if_it_is_stopped_while_it_guards_its_exit(
+async def test_a_stop_signal_is_obeyed_while_the_agent_installs_its_kill_switch(
     waiting: Service, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """No loop exists yet, and a second signal would be ignored."""
@@ -340,7 +348,7 @@ async def test_a_bug_in_a_callback_ends_the_agent_but_a_broken_connection_does_n
 
 
 @pytest.mark.usefixtures("alone")
-async def test_nothing_is_left_of_an_agent_that_ended(waiting: Service) -> None:
+async def test_a_stopped_agent_restores_the_event_loops_exception_handler(waiting: Service) -> None:
     """Each reload creates a new agent."""
     handler = asyncio.get_running_loop().get_exception_handler()
     running = asyncio.create_task(waiting.run())
@@ -350,7 +358,7 @@ async def test_nothing_is_left_of_an_agent_that_ended(waiting: Service) -> None:
     assert asyncio.get_running_loop().get_exception_handler() == handler
 
 
-async def test_an_interface_that_is_gone_ends_the_agents_sockets(
+async def test_a_removed_interface_ends_the_agents_loop_but_other_netlink_errors_do_not(
     waiting: Service, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with AsyncExitStack() as stack:
@@ -362,12 +370,12 @@ async def test_an_interface_that_is_gone_ends_the_agents_sockets(
         results = [State(), NetworkError("wgm-ctl", errno.EBUSY), NetworkError("", errno.ENODEV)]
         monkeypatch.setattr(loop._kernel, "read", AsyncMock(side_effect=results))
         for is_lost in (False, False, True):
-            await loop._upkeep._scan()
+            await loop._kernel_sync._scan()
             assert loop._end.done() is is_lost
         assert loop._end.result() is End.LOST
 
 
-async def test_foreign_routes_that_keep_changing_put_off_no_comparison(
+async def test_route_churn_by_other_programs_does_not_postpone_the_full_kernel_scan(
     waiting: Service, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with AsyncExitStack() as stack:
@@ -384,10 +392,10 @@ async def test_foreign_routes_that_keep_changing_put_off_no_comparison(
             return State()
 
         for second in range(25, 200, 25):
-            monkeypatch.setattr("wgmap_agent.host.upkeep.now", partial(float, began + second))
+            monkeypatch.setattr("wgmap_agent.host.kernel_sync.now", partial(float, began + second))
             monkeypatch.setattr(loop._kernel, "read", partial(note, second))
-            loop._upkeep._changed = Changed.FOREIGN_ROUTES
-            await loop._upkeep._scan()
+            loop._kernel_sync._changed = Changed.FOREIGN_ROUTES
+            await loop._kernel_sync._scan()
     assert read == [75, 150]
 
 
@@ -409,21 +417,21 @@ async def test_a_failover_does_not_wait_for_the_routes_of_a_peer(
 
         async def apply(change: StateChange) -> None:
             if change is routes[0]:  # The floating address arrives.
-                loop._upkeep._next_scan_at = now()
-                loop._upkeep._work_due.set()
+                loop._kernel_sync._next_scan_at = now()
+                loop._kernel_sync._work_due.set()
             events.append(change)
 
         async def scan() -> None:
-            loop._upkeep._next_scan_at = now() + TIMEOUT_S
-            loop._upkeep.queue([address])
+            loop._kernel_sync._next_scan_at = now() + TIMEOUT_S
+            loop._kernel_sync.queue([address])
 
         monkeypatch.setattr(loop._kernel, "apply", apply)
-        monkeypatch.setattr(loop._upkeep, "_scan", scan)
-        monkeypatch.setattr(loop._upkeep, "tell_role", lambda: events.append("role"))
-        monkeypatch.setattr(loop._upkeep, "_report_diversion", AsyncMock())
+        monkeypatch.setattr(loop._kernel_sync, "_scan", scan)
+        monkeypatch.setattr(loop._kernel_sync, "report_role", lambda: events.append("role"))
+        monkeypatch.setattr(loop._kernel_sync, "_report_diversion", AsyncMock())
         monkeypatch.setattr(loop, "_set_timer", MagicMock())
-        loop._upkeep.queue(routes)
-        stack.callback(asyncio.create_task(loop._upkeep.run()).cancel)
+        loop._kernel_sync.queue(routes)
+        stack.callback(asyncio.create_task(loop._kernel_sync.run()).cancel)
         await eventually(lambda: routes[-1] in events and address in events)
     position = events.index(address)
     assert events[position + 1] == "role"
@@ -431,7 +439,9 @@ async def test_a_failover_does_not_wait_for_the_routes_of_a_peer(
     assert [event for event in events if event in routes] == routes
 
 
-async def test_an_agent_that_ends_leaves_new_packets_to_the_next_one(waiting: Service) -> None:
+async def test_an_ending_loop_leaves_new_packets_in_the_tun_for_the_next_loop(
+    waiting: Service,
+) -> None:
     """The agent still delivers packets from peers, and the kernel may answer them at once."""
     ours, kernels = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
     ours.setblocking(False)
@@ -451,7 +461,7 @@ async def test_an_agent_that_ends_leaves_new_packets_to_the_next_one(waiting: Se
         assert tun.take() == b"second"
 
 
-async def test_an_element_that_waits_for_wireguard_is_not_set_once_its_session_is_lost(
+async def test_a_pending_nftables_element_is_not_added_once_its_wireguard_session_is_lost(
     waiting: Service, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Packets would go to an interface that drops them, without the core knowing."""
@@ -476,10 +486,12 @@ async def test_an_element_that_waits_for_wireguard_is_not_set_once_its_session_i
         monkeypatch.setattr(loop.agent, "take_effects", lambda _: effects)
         await Loop.apply(loop)
     assert applied == [removal, kept]
-    assert list(loop._upkeep._tunnel_routes.values()) == [route], "the elements did not wait for it"
+    assert list(loop._kernel_sync._tunnel_routes.values()) == [route], (
+        "the elements did not wait for it"
+    )
 
 
-async def test_a_dump_is_not_taken_for_newer_than_the_changes_before_it(
+async def test_a_wireguard_dump_is_dated_before_the_decisions_made_while_it_runs(
     waiting: Service, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A reset decided during the dump is not in it, so the old session would count as live."""
@@ -508,7 +520,7 @@ async def test_a_dump_is_not_taken_for_newer_than_the_changes_before_it(
 
 
 @pytest.mark.parametrize("is_late", [False, True])
-async def test_a_busy_source_gives_way_to_effects_that_are_late(
+async def test_a_busy_socket_is_paused_while_kernel_changes_are_overdue(
     waiting: Service, monkeypatch: pytest.MonkeyPatch, is_late: bool
 ) -> None:
     """Otherwise each of their steps waits for a batch of input, and a reset takes many seconds."""
@@ -535,7 +547,7 @@ async def test_a_busy_source_gives_way_to_effects_that_are_late(
 
 
 @pytest.mark.usefixtures("alone")
-async def test_a_key_made_while_the_agent_reloads_is_given_to_the_new_one(
+async def test_a_data_key_rotated_during_a_reload_goes_to_the_new_loop(
     waiting: Service, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Writing the key to disk may take a while."""
@@ -561,7 +573,7 @@ async def test_a_key_made_while_the_agent_reloads_is_given_to_the_new_one(
     await running
 
 
-async def test_a_service_manager_that_has_too_much_to_read_is_notified_again(
+async def test_a_status_notification_is_retried_if_the_socket_of_systemd_is_full(
     waiting: Service, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise `systemctl status` would show an outdated state."""

@@ -27,7 +27,7 @@ EXIT = ExitStatus("gw", "10.66.200.1", "gw", ExitState.UP, (4,))
         (WEB, replace(EXIT, ip_versions=(6,)), "gw does not forward IPv4"),
     ],
 )
-async def test_a_trace_stops_where_the_packet_would(
+async def test_a_trace_via_an_exit_node_stops_at_the_step_that_would_drop_the_packet(
     address: str, exit_node: ExitStatus | None, stop: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     service = MagicMock()

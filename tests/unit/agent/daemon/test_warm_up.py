@@ -1,4 +1,4 @@
-"""The costs of a first use are paid at the agent's start."""
+"""The libraries' lazy initialisation happens at the agent's start."""
 
 import subprocess
 import sys
@@ -22,6 +22,6 @@ print(*set(sys.modules) - loaded)
 
 
 @pytest.mark.slow
-def test_the_first_answer_to_a_name_imports_no_module() -> None:
+def test_decoding_the_first_dns_answer_imports_no_module() -> None:
     imported = subprocess.check_output([sys.executable, "-c", START_AND_DECODE], text=True)
     assert imported.split() == []

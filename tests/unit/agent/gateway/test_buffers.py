@@ -27,7 +27,7 @@ FORBIDDEN = PermissionError(errno.EPERM, "not permitted")
         (FORBIDDEN, RECEIVE_BUFFER_BYTES, None),
     ],
 )
-def test_status_names_the_reason(
+def test_status_says_why_the_socket_buffers_could_not_be_enlarged(
     outcome: object, default_bytes: int, reason: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(buffers, "enlarge_udp_buffers", Mock(side_effect=[outcome]))
@@ -43,7 +43,9 @@ def test_status_names_the_reason(
     assert (f"enlarged ({reason})" in describe_gateway(asdict(status))) == (reason is not None)
 
 
-def test_a_buffer_that_stays_small_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_receive_buffer_that_stays_below_the_requested_size_is_detected(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(buffers, "set_receive_buffer", Mock())  # as beyond the host's limit
     with socket.socket(type=socket.SOCK_DGRAM) as sock:
         size = sock.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF)

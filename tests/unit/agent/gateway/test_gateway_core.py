@@ -45,7 +45,7 @@ TICK_S = 0.01
 
 
 class Filter:
-    """Knows the devices that it was told of, and fails on demand."""
+    """A fake ACL filter that records its devices, and fails on demand."""
 
     def __init__(self) -> None:
         self.devices: dict[PublicKey, Device] = {}
@@ -248,14 +248,14 @@ def test_the_first_initiation_is_answered_after_one_lookup(world: World) -> None
     assert key.public in world.holder.filter.devices
 
 
-def test_a_lookup_goes_on_to_the_next_server(world: World) -> None:
+def test_a_device_lookup_fails_over_to_the_next_map_server(world: World) -> None:
     world.dead = {SERVERS[0]}
     world.initiate(world.enrol(10))
     world.run(2 * SCHEDULE_RTT_S + 2 * TICK_S)
     assert world.holder.answered == [HOME]
 
 
-def test_only_the_owner_of_a_key_causes_a_lookup(world: World) -> None:
+def test_a_forged_handshake_initiation_causes_no_lookup(world: World) -> None:
     key = world.enrol(10)
     forger = noise.Forger(SECRET.public)
     authentic = noise.Handshake(key, SECRET.public, at=1.0).message
@@ -285,7 +285,7 @@ def test_an_unknown_key_is_looked_up_again_only_after_a_while(world: World) -> N
     assert world.holder.answered == [HOME]
 
 
-def test_a_replay_does_not_displace_the_initiation_that_waits(world: World) -> None:
+def test_a_replay_does_not_displace_an_initiation_that_waits_for_its_lookup(world: World) -> None:
     key = world.enrol(10)
     old = noise.Handshake(key, SECRET.public, at=0.5).message
     new = world.initiate(key)
@@ -295,7 +295,7 @@ def test_a_replay_does_not_displace_the_initiation_that_waits(world: World) -> N
     assert world.holder.answered == [HOME]
 
 
-def test_unproven_and_silent_peers_go_and_busy_ones_stay(world: World) -> None:
+def test_devices_without_a_handshake_or_traffic_time_out_and_active_ones_stay(world: World) -> None:
     unproven, silent, busy = (world.enrol(number) for number in (10, 11, 12))
     world.connect(silent)
     world.connect(busy)
@@ -312,7 +312,9 @@ def test_unproven_and_silent_peers_go_and_busy_ones_stay(world: World) -> None:
     assert world.holder.present == {ip_network(POOL[12])}
 
 
-def test_changes_take_effect_at_both_members_within_a_second(world: World) -> None:
+def test_revoking_or_renumbering_a_device_reaches_both_members_within_a_second(
+    world: World,
+) -> None:
     revoked, renumbered, unchanged = (world.enrol(number) for number in (10, 11, 12))
     for key in (revoked, renumbered, unchanged):
         world.connect(key)
@@ -339,7 +341,9 @@ def test_a_new_key_takes_the_addresses_of_the_old_one(world: World) -> None:
     assert world.holder.present == {ip_network(POOL[10])}
 
 
-def test_an_answer_from_before_the_last_changes_is_ignored(world: World) -> None:
+def test_an_answer_older_than_the_change_feed_or_not_from_a_server_admits_no_device(
+    world: World,
+) -> None:
     key = world.enrol(10)
     world.revoke(key.public)
     last_index = world.server.machine.index
@@ -367,7 +371,7 @@ def test_an_answer_in_several_parts_admits_a_device() -> None:
     assert len(world.holder.filter.devices[key.public].exit_grants) > parts.PACKET_BYTES
 
 
-def test_nobody_is_admitted_before_the_first_changes() -> None:
+def test_no_device_is_admitted_before_the_first_poll_is_answered() -> None:
     world = World()
     key = world.enrol(10)
     world.initiate(key)
@@ -378,7 +382,7 @@ def test_nobody_is_admitted_before_the_first_changes() -> None:
     assert world.holder.peers
 
 
-def test_a_policy_without_its_filter_ends_all_sessions(world: World) -> None:
+def test_all_devices_are_disconnected_if_the_acl_filter_fails(world: World) -> None:
     key = world.enrol(10)
     world.server.apply_policy()
     world.connect(key)
@@ -400,7 +404,9 @@ def test_prefixes_outside_the_pools_are_not_given_to_wireguard(world: World) -> 
     assert world.holder.counters["refused_prefixes"] == 1
 
 
-def test_without_servers_devices_go_on_and_a_missed_revocation_follows(world: World) -> None:
+def test_devices_stay_connected_in_a_server_outage_and_a_missed_revocation_applies_after(
+    world: World,
+) -> None:
     key = world.enrol(10)
     world.connect(key)
     world.revoke(key.public)
@@ -417,7 +423,9 @@ def test_without_servers_devices_go_on_and_a_missed_revocation_follows(world: Wo
 
 
 @pytest.mark.parametrize("loses_hints", [False, True])
-def test_replays_fail_after_a_failover_and_back(world: World, loses_hints: bool) -> None:
+def test_replayed_initiations_are_rejected_after_a_failover_and_a_failback(
+    world: World, loses_hints: bool
+) -> None:
     key = world.enrol(10)
     world.loses_hints = loses_hints
     recorded = world.connect(key)
@@ -439,7 +447,7 @@ def test_replays_fail_after_a_failover_and_back(world: World, loses_hints: bool)
     assert world.holder.called == [HOME]
 
 
-def test_a_takeover_sets_the_endpoints_before_any_call(world: World) -> None:
+def test_a_takeover_sets_the_devices_endpoints_before_starting_any_handshake(world: World) -> None:
     """A feed leaves this host as the endpoint, and traffic would send the handshake there."""
     key = world.enrol(10)
     world.connect(key)
@@ -449,7 +457,7 @@ def test_a_takeover_sets_the_endpoints_before_any_call(world: World) -> None:
     assert effects.endpoints == [PeerConfig(key.public, HOME, update_only=True)]
 
 
-def test_a_member_that_starts_later_catches_up(world: World) -> None:
+def test_a_standby_that_starts_later_learns_the_connected_devices(world: World) -> None:
     """When members are rebooted one after the other, the next failover follows within seconds."""
     key = world.enrol(10)
     world.connect(key)
@@ -468,7 +476,9 @@ def test_the_hints_of_many_devices_are_repeated_less_often(world: World) -> None
     assert world.holder.counters["hints_sent"] == 2 * len(keys)
 
 
-def test_a_move_is_hinted_unless_nobody_could_call_it(world: World) -> None:
+def test_the_standby_learns_a_devices_new_endpoint_unless_it_is_link_local_or_multicast(
+    world: World,
+) -> None:
     key = world.enrol(10)
     world.connect(key)
     for endpoint in (ELSEWHERE, Endpoint.parse("[fe80::1]:9"), Endpoint.parse("224.0.0.1:9")):
@@ -477,7 +487,7 @@ def test_a_move_is_hinted_unless_nobody_could_call_it(world: World) -> None:
         assert world.standby.peers[key.public].endpoint == ELSEWHERE
 
 
-def test_tampering_is_repaired(world: World) -> None:
+def test_wireguard_peers_changed_by_another_program_are_restored(world: World) -> None:
     removed, widened = world.enrol(10), world.enrol(11)
     world.connect(removed)
     world.connect(widened)
@@ -507,7 +517,9 @@ def test_work_for_many_devices_is_paced_and_a_revocation_goes_first(world: World
     assert len(world.holder.filter.devices) == len(world.holder.called) == len(keys) - 1
 
 
-def test_the_tables_are_bounded(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_numbers_of_devices_and_pending_lookups_are_limited(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(core, "MAX_DEVICES", 2)
     monkeypatch.setattr(client, "MAX_PENDING", 3)
     for number in range(10, 15):
@@ -518,7 +530,9 @@ def test_the_tables_are_bounded(world: World, monkeypatch: pytest.MonkeyPatch) -
     assert world.holder.counters["refused_full"] == 1
 
 
-def test_a_file_on_two_devices_is_named_but_a_roaming_device_is_not(world: World) -> None:
+def test_a_key_that_flaps_between_two_endpoints_is_reported_but_roaming_is_not(
+    world: World,
+) -> None:
     key = world.enrol(10)
     world.connect(key)
 
@@ -569,7 +583,9 @@ def enrol_signed(world: World, number: int, **fields: Any) -> PrivateKey:
         ("fenced", {"fence": "theirs"}),
     ],
 )
-def test_a_device_needs_a_certificate(world: World, reason: str, fields: dict[str, Any]) -> None:
+def test_a_signed_gateway_refuses_a_device_without_a_valid_certificate(
+    world: World, reason: str, fields: dict[str, Any]
+) -> None:
     sign_members(world)
     certified = enrol_signed(world, 10)
     world.initiate(enrol_signed(world, 11, **fields))
@@ -589,7 +605,9 @@ def test_a_forged_hint_does_not_displace_a_certified_device(world: World) -> Non
     assert world.standby.counters["refused_unsigned"] == 1
 
 
-def test_a_higher_floor_removes_devices_without_the_servers(world: World) -> None:
+def test_a_higher_floor_removes_devices_with_old_certificates_even_without_servers(
+    world: World,
+) -> None:
     trust = sign_members(world)
     renewed = enrol_signed(world, 10, serial=8)
     world.connect(renewed)
@@ -601,7 +619,7 @@ def test_a_higher_floor_removes_devices_without_the_servers(world: World) -> Non
 
 
 @pytest.mark.parametrize(("floor", "is_adopted"), [(5, True), (8, False)])
-def test_devices_are_adopted_only_under_the_same_terms(
+def test_devices_survive_a_restart_only_if_the_certificate_floor_is_unchanged(
     world: World, floor: int, is_adopted: bool
 ) -> None:
     trust = sign_members(world)

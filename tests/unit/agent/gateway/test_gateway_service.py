@@ -10,7 +10,9 @@ from wgmap_agent.core.problems import Problems
 from wgmap_agent.gateway.service import GatewayService
 
 
-async def test_a_stop_between_two_attempts_is_no_error(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_cancelling_the_gateway_between_two_start_attempts_raises_no_error(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     service = GatewayService(Mock(), Problems())
     serve = AsyncMock(side_effect=ExceptionGroup("runner", [OSError("no such device")]))
     monkeypatch.setattr(service, "_serve", serve)

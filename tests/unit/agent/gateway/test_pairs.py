@@ -38,7 +38,7 @@ def host_at(address: IPAddress) -> Owner:
 
 
 class Gateway:
-    """``kernel`` follows only the output, so it shows a change that was not reported."""
+    """A gateway's ``Pairs``. ``kernel`` applies only their output, so unreported changes show."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -143,7 +143,9 @@ def test_without_servers_known_pairs_stay_and_no_new_one_is_allowed(
     assert gateway.sent == []
 
 
-def test_a_change_asks_about_its_allowed_pairs_and_forgets_the_denied(gateway: Gateway) -> None:
+def test_a_peer_change_requeries_its_allowed_address_pairs_and_evicts_the_denied_ones(
+    gateway: Gateway,
+) -> None:
     allowed = [(PHONE, HOST), (HOST, PHONE), (TABLET, HOST)]
     gateway.allow("phone", "host", "*")
     gateway.allow("host", "phone", "*")
@@ -165,7 +167,7 @@ def test_a_change_asks_about_its_allowed_pairs_and_forgets_the_denied(gateway: G
 
 
 @pytest.mark.parametrize("changed", ["everything", "the pool"])
-def test_many_pairs_of_one_sender_do_not_delay_the_review_of_another(
+def test_many_address_pairs_of_one_sender_do_not_delay_the_acl_recheck_of_another(
     gateway: Gateway, changed: str
 ) -> None:
     gateway.allow_everything()
@@ -194,7 +196,9 @@ def test_exit_grants_follow_the_device_without_a_lookup(gateway: Gateway) -> Non
 
 
 @pytest.mark.parametrize("event", ["removed", "renumbered", "succeeded"])
-def test_an_address_loses_its_pairs_with_its_device(gateway: Gateway, event: str) -> None:
+def test_cached_address_pairs_are_dropped_when_their_device_loses_the_address(
+    gateway: Gateway, event: str
+) -> None:
     gateway.allow_everything()
     gateway.learn(PHONE, HOST, INTERNET)
     gateway.learn(HOST, PHONE, TABLET)
@@ -211,7 +215,9 @@ def test_an_address_loses_its_pairs_with_its_device(gateway: Gateway, event: str
     assert gateway.sent == []
 
 
-def test_adopted_pairs_stay_until_their_answers(gateway: Gateway) -> None:
+def test_address_pairs_from_the_previous_run_keep_their_grants_until_a_server_answers(
+    gateway: Gateway,
+) -> None:
     laptop = "10.66.128.20"
     grants = {pair(laptop, HOST): "*", pair(laptop): EXIT_GRANTS}
     gateway.pairs.adopt(grants)
@@ -224,7 +230,7 @@ def test_adopted_pairs_stay_until_their_answers(gateway: Gateway) -> None:
     assert gateway.kernel == grants | {pair(laptop, HOST): ""}
 
 
-def test_a_pair_expires_when_its_counter_stands_still(gateway: Gateway) -> None:
+def test_an_address_pair_expires_when_its_packet_counter_stops_growing(gateway: Gateway) -> None:
     gateway.learn(PHONE, HOST, TABLET)
     for count in (1, 2):
         gateway.pairs.expire({pair(PHONE, HOST): count, pair(PHONE, TABLET): 1})
@@ -232,7 +238,9 @@ def test_a_pair_expires_when_its_counter_stands_still(gateway: Gateway) -> None:
     assert list(gateway.kernel) == [pair(PHONE, HOST)]
 
 
-def test_a_scan_gets_few_packets_queued_and_takes_turns(gateway: Gateway) -> None:
+def test_a_scanning_sender_has_a_limited_queue_and_its_lookups_do_not_starve_others(
+    gateway: Gateway,
+) -> None:
     for offset in range(limits.PACKET_BURST):
         gateway.send(numbered(offset), PHONE)
     gateway.send(TABLET, HOST)
@@ -251,7 +259,7 @@ def test_a_sender_that_floods_from_many_addresses_is_muted_for_a_while(gateway: 
     assert gateway.muted == set()
 
 
-def test_a_full_queue_has_room_for_each_sender(
+def test_a_full_packet_queue_keeps_a_reserve_for_each_sender(
     gateway: Gateway, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "MAX_ALL_PACKETS", 10)
@@ -272,7 +280,7 @@ def test_a_scan_evicts_only_its_own_denied_pairs(gateway: Gateway) -> None:
 
 
 @pytest.mark.parametrize("limit", ["MAX_PAIRS", "MAX_ALLOWED_PAIRS"])
-def test_the_largest_sender_makes_room(
+def test_a_full_cache_evicts_address_pairs_of_the_sender_that_has_the_most(
     gateway: Gateway, monkeypatch: pytest.MonkeyPatch, limit: str
 ) -> None:
     monkeypatch.setattr(limits, limit, 20)

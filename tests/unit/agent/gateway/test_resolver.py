@@ -29,20 +29,20 @@ PHONE = PrivateKey.generate().public
 PRINTER = PrivateKey.generate().public
 
 
-def test_a_flood_of_one_device_leaves_room_for_the_others() -> None:
+def test_a_dns_flood_from_one_device_does_not_block_other_devices() -> None:
     limit = query_limit()
     assert sum(limit.allows(PHONE, 1.0) for _ in range(10 * ALL_QUERIES)) == DEVICE_BURST
     assert limit.allows(PRINTER, 1.0)
     assert sum(limit.allows(PHONE, 2.0) for _ in range(ALL_QUERIES)) == QUERIES_PER_DEVICE
 
 
-def test_all_devices_together_have_a_limit() -> None:
+def test_the_dns_queries_of_all_devices_share_a_total_rate_limit() -> None:
     limit = query_limit()
     keys = [PrivateKey.generate().public for _ in range(2 * ALL_QUERIES)]
     assert sum(limit.allows(key, 1.0) for key in keys) == ALL_QUERIES
 
 
-def test_many_busy_devices_leave_room_for_a_quiet_one() -> None:
+def test_many_busy_devices_leave_a_reserve_of_dns_queries_for_a_quiet_device() -> None:
     limit = query_limit()
     busy = [PrivateKey.generate().public for _ in range(100)]
     queries = QUERIES_PER_DEVICE * busy  # in each second

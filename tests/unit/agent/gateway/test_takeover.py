@@ -1,4 +1,4 @@
-"""The order of a takeover's steps, in which no packet may spend a device's one handshake."""
+"""The order of a takeover's steps: no packet may start a device's handshake too early."""
 
 from collections import Counter
 from unittest.mock import AsyncMock, Mock
@@ -11,7 +11,9 @@ from wgmap_agent.gateway.core import Effects
 from wgmap_agent.gateway.runner import Runner
 
 
-async def test_the_group_s_key_comes_last(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_takeover_sets_the_groups_key_only_after_the_port_and_the_endpoints(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     secret = PrivateKey.generate()
     runner = Runner(Mock(), secret, Mock(), Counter(), Mock())
     steps = []

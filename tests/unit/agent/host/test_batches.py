@@ -10,7 +10,7 @@ from functools import partial
 import pytest
 
 from wgmap_agent.host import batches
-from wgmap_agent.host.batches import MAX_ITEMS, MAX_PROCESSOR_S, Readers, read_batch
+from wgmap_agent.host.batches import MAX_CPU_S, MAX_ITEMS, Readers, read_batch
 
 STEPS = 100  # of the task
 
@@ -20,11 +20,11 @@ STEPS = 100  # of the task
     [
         pytest.param(3, 0.0, 3, id="the source is empty"),
         pytest.param(100, 0.0, MAX_ITEMS, id="cheap items"),
-        pytest.param(100, 0.4 * MAX_PROCESSOR_S, 3, id="expensive items"),
-        pytest.param(100, 10 * MAX_PROCESSOR_S, 1, id="each item exceeds the limit"),
+        pytest.param(100, 0.4 * MAX_CPU_S, 3, id="expensive items"),
+        pytest.param(100, 10 * MAX_CPU_S, 1, id="each item exceeds the limit"),
     ],
 )
-def test_a_batch_ends_at_its_first_limit_and_loses_nothing(
+def test_a_batch_ends_at_its_item_or_cpu_limit_and_loses_no_item(
     monkeypatch: pytest.MonkeyPatch, waiting: int, cost_s: float, expected: int
 ) -> None:
     source = iter(range(waiting))
@@ -51,7 +51,7 @@ async def count_batches(sources: Sequence[socket.socket], *, is_task_at_work: bo
     counts = dict.fromkeys(sources, 0)
 
     def read(source: socket.socket) -> None:
-        time.sleep(MAX_PROCESSOR_S / 2)  # The work of a batch.
+        time.sleep(MAX_CPU_S / 2)  # The work of a batch.
         counts[source] += 1
 
     with closing(Readers(lambda: is_task_at_work)) as readers:
@@ -62,25 +62,27 @@ async def count_batches(sources: Sequence[socket.socket], *, is_task_at_work: bo
     return list(counts.values())
 
 
-def test_busy_sources_do_not_delay_each_step_of_the_task(
+def test_busy_sockets_do_not_delay_each_step_of_an_urgent_task(
     busy_sources: Sequence[socket.socket],
 ) -> None:
     first, second = asyncio.run(count_batches(busy_sources, is_task_at_work=True))
     assert 0 < first == second < STEPS / 5
 
 
-def test_a_rest_ends_at_its_limit(
+def test_the_pause_of_busy_sockets_is_capped_at_max_pause_s(
     monkeypatch: pytest.MonkeyPatch, busy_sources: Sequence[socket.socket]
 ) -> None:
-    monkeypatch.setattr(batches, "MAX_REST_S", 0.0)
+    monkeypatch.setattr(batches, "MAX_PAUSE_S", 0.0)
     assert min(asyncio.run(count_batches(busy_sources, is_task_at_work=True))) > STEPS / 5
 
 
-def test_sources_do_not_rest_without_the_task(busy_sources: Sequence[socket.socket]) -> None:
+def test_sockets_are_not_paused_while_no_urgent_task_runs(
+    busy_sources: Sequence[socket.socket],
+) -> None:
     assert min(asyncio.run(count_batches(busy_sources, is_task_at_work=False))) >= STEPS - 1
 
 
-def test_a_source_returns_from_a_rest_unless_it_was_removed(
+def test_a_socket_is_read_again_after_a_pause_unless_it_was_removed(
     busy_sources: Sequence[socket.socket],
 ) -> None:
     async def run() -> None:

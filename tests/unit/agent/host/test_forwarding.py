@@ -25,7 +25,7 @@ def switched_off(monkeypatch: pytest.MonkeyPatch) -> set[str]:
     return families
 
 
-def test_a_dual_stack_exit_has_nothing_to_say() -> None:
+def test_a_dual_stack_exit_is_ready_without_problems_or_notes() -> None:
     assert forwarding.check(EXIT, "data", DUAL_STACK, ADDRESSES) == Readiness(
         [], frozenset({4, 6}), []
     )

@@ -38,7 +38,7 @@ def path(tmp_path: Path) -> Path:
     return make_config(tmp_path)
 
 
-def test_a_file_needs_only_what_people_decide(path: Path) -> None:
+def test_the_configuration_file_adds_local_settings_to_the_identity(path: Path) -> None:
     with path.open("a") as file:
         file.write("masquerade = true\n[control]\nport = 4000\n")
     config = load(path)
@@ -49,7 +49,7 @@ def test_a_file_needs_only_what_people_decide(path: Path) -> None:
     assert place(path).control_interface == "wgm-agent"
 
 
-def test_map_servers_take_over_no_public_prefix(path: Path) -> None:
+def test_a_public_overlay_from_the_servers_is_refused_unless_configured_locally(path: Path) -> None:
     identity = path.parent / IDENTITY
     identity.write_text(IDENTITY_TEXT.replace("10.66.0.0/16", "0.0.0.0/0"))
     with pytest.raises(ConfigError, match=r"want 0\.0\.0\.0/0 in tunnels, which is public"):
@@ -59,13 +59,15 @@ def test_map_servers_take_over_no_public_prefix(path: Path) -> None:
     assert load(path).agent.overlay[0].prefixlen == 0
 
 
-def test_map_servers_take_over_no_public_prefix_as_their_own(path: Path) -> None:
+def test_a_public_control_prefix_from_the_servers_is_refused(path: Path) -> None:
     (path.parent / IDENTITY).write_text(IDENTITY_TEXT.replace("fd77:676d:6170", "2001:db8:1"))
     with pytest.raises(ConfigError, match=r"which is public.*set control\.prefix"):
         load(path)
 
 
-def test_no_invitation_is_spent_while_the_file_sets_assigned_keys(path: Path) -> None:
+def test_join_fails_before_using_the_invitation_if_the_file_sets_assigned_settings(
+    path: Path,
+) -> None:
     with path.open("a") as file:
         file.write('name = "db"\nprefixes = ["10.66.9.9/32"]\n')
     invitation = Invitation(
@@ -76,7 +78,7 @@ def test_no_invitation_is_spent_while_the_file_sets_assigned_keys(path: Path) ->
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root to give a directory to another user")
-def test_joining_follows_no_link_of_the_agents_user(tmp_path: Path) -> None:
+def test_join_does_not_follow_symlinks_planted_by_the_agents_user(tmp_path: Path) -> None:
     directory = tmp_path / "state"
     victim = tmp_path / "shadow"
     directory.mkdir()
@@ -89,21 +91,23 @@ def test_joining_follows_no_link_of_the_agents_user(tmp_path: Path) -> None:
     assert (directory / IDENTITY).stat().st_uid == 4242
 
 
-def test_map_servers_set_nothing_else(path: Path) -> None:
+def test_an_identity_file_with_other_settings_is_refused(path: Path) -> None:
     with (path.parent / IDENTITY).open("a") as file:
         file.write("[data]\nport = 1\n")
     with pytest.raises(ConfigError, match="data: unknown key"):
         load(path)
 
 
-def test_a_host_that_has_not_joined_says_so(tmp_path: Path) -> None:
+def test_loading_the_configuration_before_a_join_fails_with_a_clear_error(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="has not joined: wgmap-agent join"):
         load(tmp_path / "agent.toml")
     with pytest.raises(ConfigError, match=f"{tmp_path / IDENTITY}: no such file"):
         load(make_config(tmp_path))
 
 
-def test_an_identity_in_the_configuration_file_is_refused_with_its_place(path: Path) -> None:
+def test_identity_settings_in_the_configuration_file_are_refused_naming_the_right_file(
+    path: Path,
+) -> None:
     path.write_text(IDENTITY_TEXT)
     keys = "agent.name, agent.tenant, agent.instance_id, agent.prefixes"
     with pytest.raises(ConfigError, match=f"{keys}.* belongs in /var/lib/wgmap-agent/{IDENTITY}"):

@@ -53,7 +53,7 @@ def test_the_inbox_is_readable_until_the_servers_messages_are_taken(
         assert not is_readable(source)
 
 
-def test_only_messages_that_compete_for_a_turn_are_classified(
+def test_messages_are_classified_for_the_fair_queue_only_if_several_are_waiting(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     read_subject = Mock(return_value=1)

@@ -23,7 +23,7 @@ def test_every_counter_is_described() -> None:
     assert not [key for key in names if not any(spec.matches(key) for spec in metrics.COUNTERS)]
 
 
-def test_the_metrics_are_complete() -> None:
+def test_the_metrics_page_has_the_counters_gauges_and_histograms_of_the_status() -> None:
     counters = {"lookup_sent": 3, "packet_dropped_malformed": 1, "now.lookups_pending": 2}
     setups = Histogram()
     setups.observe(0.003)

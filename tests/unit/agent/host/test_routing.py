@@ -6,9 +6,9 @@ from unittest.mock import Mock
 import pytest
 
 from wgmap.net.routes import LOCAL_TABLE, MAIN_TABLE, Action, Rule
+from wgmap_agent.assignment.overlaps import peers_inside
 from wgmap_agent.core.types import Interface, Kind, RouteEntry, StateChange
 from wgmap_agent.host.kernel import order_changes
-from wgmap_agent.host.overlaps import peers_inside
 from wgmap_agent.host.routing import FIRST_PRIORITY, first_priority
 
 
@@ -29,14 +29,14 @@ def foreign(priority: int, table: int = 52, *, is_vrf: bool = False) -> Rule:
         ([foreign(1000, 0, is_vrf=True), foreign(2000)], 1996),
     ],
 )
-def test_our_rules_come_first_but_for_local_addresses_and_vrfs(
+def test_our_policy_rules_precede_all_others_except_the_local_table_and_vrfs(
     rules: list[Rule], expected: int
 ) -> None:
     standard = [foreign(0, LOCAL_TABLE), foreign(32766, MAIN_TABLE)]
     assert first_priority([*standard, *rules]) == expected
 
 
-def test_new_rules_are_complete_before_old_ones_go() -> None:
+def test_new_policy_rules_are_added_before_the_old_ones_are_removed() -> None:
     def block(first: int) -> list[Rule]:
         actions = Action.GOTO, Action.LOOKUP, Action.NOP
         return [Rule(family=4, priority=first + n, action=kind) for n, kind in enumerate(actions)]
@@ -47,13 +47,13 @@ def test_new_rules_are_complete_before_old_ones_go() -> None:
     assert [change.name.priority for change in ordered] == [22, 20, 21, 11, 10, 12]
 
 
-def test_a_router_names_the_peers_that_its_network_hides() -> None:
+def test_a_router_reports_the_peers_whose_addresses_lie_in_its_own_lan() -> None:
     peers = [Mock(eids=[each]) for each in ("10.66.2.1", "10.66.3.1", "10.66.2.0/24")]
     [note] = peers_inside(peers, [ip_network("10.66.2.0/24")])
     assert note.what.endswith("hides the peer at 10.66.2.1")
 
 
-def test_old_routes_and_addresses_go_after_the_new_ones_have_come() -> None:
+def test_old_routes_and_addresses_are_removed_after_the_new_ones_are_added() -> None:
     old, new = (ip_network(f"10.66.0.{number}") for number in (1, 2))
     route = RouteEntry(Interface.DATA, new.network_address)
     removals = [

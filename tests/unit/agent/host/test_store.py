@@ -60,7 +60,7 @@ async def opened(tmp_path: Path, problems: Problems) -> AsyncIterator[Store]:
     opened.close()
 
 
-async def test_what_is_saved_last_is_there_at_the_next_run(
+async def test_the_last_saved_state_is_loaded_after_a_restart(
     tmp_path: Path, problems: Problems
 ) -> None:
     for saved in (Saved(5, None, (), (SERVER,), ()), SAVED, Saved()):
@@ -77,7 +77,7 @@ async def test_what_is_saved_last_is_there_at_the_next_run(
     assert stat.S_IMODE((tmp_path / store.STATE).stat().st_mode) == 0o600
 
 
-async def test_a_new_owner_never_gets_the_state_of_the_previous_one(opened: Store) -> None:
+async def test_state_saved_under_another_control_key_is_not_loaded(opened: Store) -> None:
     opened.load("a1")
     opened.save(SAVED)
     assert opened.load("a1") == SAVED
@@ -92,7 +92,7 @@ WRONG = b'{"owner": "a1", "nonce": 1, "revocation": 0, "revoked": [], "servers":
     "content",
     [b"", b"[1]", b"{}", b"\xff no text at all" * 99, WRONG, b'{"owner": "a1", "nonce": -5}'],
 )
-async def test_a_damaged_file_is_no_reason_not_to_start(
+async def test_a_damaged_state_file_loads_as_empty_and_is_replaced(
     tmp_path: Path, opened: Store, content: bytes
 ) -> None:
     (tmp_path / store.STATE).write_bytes(content)
@@ -103,7 +103,7 @@ async def test_a_damaged_file_is_no_reason_not_to_start(
     assert opened.load("a1") == SAVED
 
 
-async def test_a_data_key_that_the_disk_does_not_take_is_written_later(
+async def test_a_data_key_that_cannot_be_saved_on_a_full_disk_is_written_later(
     tmp_path: Path, opened: Store, problems: Problems, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(**_: object) -> None:
@@ -123,7 +123,7 @@ async def test_a_data_key_that_the_disk_does_not_take_is_written_later(
     assert opened.data_key().public == key.public
 
 
-async def test_a_disk_that_takes_nothing_is_a_problem_until_it_does(
+async def test_a_failed_state_write_is_a_problem_until_a_retry_succeeds(
     tmp_path: Path, opened: Store, problems: Problems
 ) -> None:
     (tmp_path / store.STATE).mkdir()
@@ -137,12 +137,16 @@ async def test_a_disk_that_takes_nothing_is_a_problem_until_it_does(
     assert (tmp_path / store.STATE).is_file()
 
 
-async def test_a_folder_has_one_agent(tmp_path: Path, opened: Store, problems: Problems) -> None:
+async def test_a_second_agent_cannot_lock_the_same_state_directory(
+    tmp_path: Path, opened: Store, problems: Problems
+) -> None:
     with pytest.raises(ConflictError, match="another wgmap-agent"):
         Store(tmp_path, problems)
 
 
-async def test_the_identity_is_needed_and_a_data_key_is_made(tmp_path: Path, opened: Store) -> None:
+async def test_a_missing_control_key_is_an_error_but_a_damaged_data_key_is_regenerated(
+    tmp_path: Path, opened: Store
+) -> None:
     with pytest.raises(ConfigError, match="keygen"):
         opened.control_key()
     names = make_keys(tmp_path)
@@ -168,7 +172,7 @@ async def test_a_new_data_key_is_on_disk_before_it_is_used(tmp_path: Path, opene
     assert wall_time() - opened.written_at(store.DATA_KEY) < 60
 
 
-async def test_a_rotation_that_the_disk_could_not_finish_blocks_no_other(
+async def test_a_key_rotation_interrupted_by_a_disk_error_does_not_block_the_next_one(
     opened: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(*_: object) -> None:
@@ -183,7 +187,7 @@ async def test_a_rotation_that_the_disk_could_not_finish_blocks_no_other(
 
 
 @pytest.mark.parametrize("code", [errno.EIO, errno.EMFILE])
-async def test_a_key_that_cannot_be_read_at_this_time_is_kept(
+async def test_a_data_key_is_not_replaced_after_a_temporary_read_error(
     opened: Store, monkeypatch: pytest.MonkeyPatch, code: int
 ) -> None:
     """A new key would end all sessions. Here the disk fails while the key's age is checked."""
@@ -202,14 +206,14 @@ async def test_a_key_that_cannot_be_read_at_this_time_is_kept(
     assert opened.data_key().public == key.public
 
 
-async def test_a_folder_that_cannot_be_had_may_come(tmp_path: Path) -> None:
+async def test_an_unavailable_state_directory_is_a_temporary_error(tmp_path: Path) -> None:
     """A service manager does not restart an agent that reports a configuration error."""
     (tmp_path / "file").touch()
     with pytest.raises(UnavailableError, match="Not a directory"):
         Store(tmp_path / "file" / "state", Problems())
 
 
-async def test_a_host_that_is_moved_keeps_its_servers_and_no_peer(opened: Store) -> None:
+async def test_a_host_moved_to_another_tenant_keeps_its_servers_but_no_peers(opened: Store) -> None:
     opened.load("key 0")
     opened.save(SAVED)
     moved = opened.load("key 7")

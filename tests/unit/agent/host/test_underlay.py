@@ -25,7 +25,7 @@ def chosen(*addresses: Address, used: str = "192.0.2.1") -> Underlay:
     return choose_underlay(LINKS, addresses, OWN_PREFIXES, {ipaddress.ip_address(used)})
 
 
-def test_only_settled_global_addresses_of_the_underlay_count() -> None:
+def test_only_preferred_global_underlay_addresses_are_registered() -> None:
     rejected = (
         at("192.0.2.2/24", scope=253),
         at("2001:db8::2/64", is_preferred=False),
@@ -56,7 +56,7 @@ def test_the_address_in_use_comes_first_then_ipv4_then_by_interface() -> None:
     )
 
 
-def test_a_tunnel_fits_through_the_narrowest_link() -> None:
+def test_the_tunnel_mtu_fits_the_link_with_the_smallest_mtu() -> None:
     assert chosen(at("192.0.2.1/24")).mtu == 1440
     assert chosen(at("192.0.2.1/24"), at("2001:db8::1/64")).mtu == 1420
     assert chosen(at("192.0.2.1/24"), at("198.51.100.1/32", 3)).mtu == 1432

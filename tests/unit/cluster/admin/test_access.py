@@ -97,8 +97,6 @@ ALLOWED: dict[tuple[str, str], tuple[tuple[str | None, ...], int, int]] = {
     ("POST", "/v1/server-invitations"): (ADMINS, 400, 403),
     ("DELETE", "/v1/servers/{name}"): (ADMINS, 404, 403),
     ("GET", "/v1/status"): (READERS, 200, 403),
-    ("GET", "/v1/test-alert"): (READERS, 200, 403),
-    ("POST", "/v1/test-alert"): (OPERATORS, 409, 403),  # this server has no metrics
     ("GET", "/v1/tokens"): (ADMINS, 200, 403),
     ("POST", "/v1/tokens"): (ADMINS, 400, 403),
     ("DELETE", "/v1/tokens/{name}"): (ADMINS, 404, 403),
@@ -171,7 +169,7 @@ async def raw_status(opened: Opened, method: str, target: str) -> int:
     return int(answer.split()[1])
 
 
-async def wrong_answers(
+async def wrong_statuses(
     opened: Opened, session: ClientSession, role: str | None, *, is_tenant: bool = False
 ) -> list[str]:
     """Try every method on every path; describe each answer that differs from the table."""
@@ -186,23 +184,25 @@ async def wrong_answers(
     return wrong
 
 
-async def test_the_router_has_the_routes_of_the_table_and_no_others(opened: Opened) -> None:
+async def test_the_router_has_exactly_the_routes_of_the_authorization_table(opened: Opened) -> None:
     assert routed(opened) == set(ALLOWED)
     assert {file.suffix for file in ui_files.FILES.values()} == {".html", ".css", ".js"}
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("role", [None, *(role.name.lower() for role in Role)])
-async def test_every_route_method_and_role_over_tcp(opened: Opened, role: str | None) -> None:
-    headers = {"Wgmap-Role": "admin"}  # it must count on the socket only
+async def test_over_tcp_each_role_may_use_only_its_permitted_routes(
+    opened: Opened, role: str | None
+) -> None:
+    headers = {"Wgmap-Role": "admin"}  # Only the unix socket may honour this header.
     if role is not None:
         headers["Authorization"] = f"Bearer {opened.tokens[role]}"
     connector = TCPConnector(ssl=opened.trusting)
     async with ClientSession(opened.url, connector=connector, headers=headers) as session:
-        assert await wrong_answers(opened, session, role) == []
+        assert await wrong_statuses(opened, session, role) == []
 
 
-async def test_every_route_without_a_token(opened: Opened) -> None:
+async def test_without_a_token_every_route_but_the_ui_files_is_unauthorized(opened: Opened) -> None:
     async with ClientSession(opened.url, connector=TCPConnector(ssl=opened.trusting)) as session:
         for method, path in routed(opened):
             status, _, _ = await answer(session, (method, path.format(**PARAMETERS), None))
@@ -211,15 +211,17 @@ async def test_every_route_without_a_token(opened: Opened) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("role", Role)
-async def test_every_route_method_and_role_of_a_tenant(opened: Opened, role: Role) -> None:
+async def test_a_tenants_token_may_use_only_its_permitted_routes(
+    opened: Opened, role: Role
+) -> None:
     async with opened.session(await issue(opened.cluster, "tenant", role, OWN)) as session:
-        assert await wrong_answers(opened, session, role.name.lower(), is_tenant=True) == []
+        assert await wrong_statuses(opened, session, role.name.lower(), is_tenant=True) == []
 
 
-async def test_every_route_and_method_on_the_socket(opened: Opened) -> None:
+async def test_the_unix_socket_grants_admin_and_rejects_unknown_roles(opened: Opened) -> None:
     connector = UnixConnector(str(opened.cluster.socket))
     async with ClientSession("http://localhost", connector=connector) as session:
-        assert await wrong_answers(opened, session, "admin") == []
+        assert await wrong_statuses(opened, session, "admin") == []
         for unknown in ("", "root"):
             async with session.get("/v1/status", headers={"Wgmap-Role": unknown}) as response:
                 assert response.status == 400
@@ -227,7 +229,7 @@ async def test_every_route_and_method_on_the_socket(opened: Opened) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("options", "role"), [((), "operate"), (("--read-only",), "read")])
-async def test_every_route_and_method_through_the_web_ui(
+async def test_the_ui_proxy_needs_a_sign_in_and_grants_only_its_configured_role(
     opened: Opened, options: tuple[str, ...], role: str
 ) -> None:
     stack = ExitStack()
@@ -237,14 +239,16 @@ async def test_every_route_and_method_through_the_web_ui(
         proxy = await asyncio.to_thread(stack.enter_context, running)
         url = urljoin(proxy.address, "/")
         async with ClientSession(url, headers={"Wgmap-Role": "admin"}) as session:
-            assert await wrong_answers(opened, session, None) == []
+            assert await wrong_statuses(opened, session, None) == []
             session.headers["Authorization"] = f"Bearer {proxy.sign_in()}"
-            assert await wrong_answers(opened, session, role) == []
+            assert await wrong_statuses(opened, session, role) == []
     finally:
         await asyncio.to_thread(stack.close)
 
 
-async def test_other_spellings_of_a_request_give_a_reader_no_backup(opened: Opened) -> None:
+async def test_url_and_method_tricks_do_not_let_the_read_role_fetch_a_backup(
+    opened: Opened,
+) -> None:
     for method, target in (
         ("GET", "/v1/%62ackup"),
         ("GET", "/v1/backup/"),
@@ -261,7 +265,7 @@ async def test_other_spellings_of_a_request_give_a_reader_no_backup(opened: Open
 
 
 @pytest.mark.slow
-async def test_no_answer_to_a_reader_holds_a_secret(opened: Opened) -> None:
+async def test_no_response_to_the_read_role_contains_a_secret(opened: Opened) -> None:
     secret = "shared-with-a-router"
     router = {"name": "r1", "prefixes": ["10.66.2.0/24"], "control_address": "192.0.2.9"}
     operator = opened.tokens["operate"]
@@ -297,11 +301,11 @@ NEW_PLACEMENT = {
 }
 NEW_DEVICE = {"name": "d1", "key": str(PublicKey(state_machine.key(7)))}
 POLICY = 'rules.all = { from = ["secret"], to = ["*"], ports = ["*"] }'
-ELSEWHERE = ("other", "default")
-IN_OTHER = ("", *(f"?tenant={tenant}" for tenant in ELSEWHERE))
+OTHER_TENANTS = ("other", "default")
+IN_OTHER = ("", *(f"?tenant={tenant}" for tenant in OTHER_TENANTS))
 SEARCHES = ("secret", "10.66.2.1", "10.66.0.0/16", "192.0.2.11", quote(OTHER_KEY, safe=""))
 FILTERS = (*IN_OTHER, *(f"?search={search}" for search in SEARCHES))
-# For each route of tenants, the targets and bodies that aim at another tenant's things. "~" stands
+# For each route of tenants, the targets and bodies that aim at another tenant's objects. "~" stands
 # for the route's path, and "{id}" for the other tenant's invitation.
 PROBES: dict[tuple[str, str], list[tuple[str, object]]] = {
     **{
@@ -315,13 +319,13 @@ PROBES: dict[tuple[str, str], list[tuple[str, object]]] = {
     ("GET", "/v1/usage"): [(f"~{query}", None) for query in IN_OTHER],
     ("GET", "/v1/usage/devices"): [(f"~{query}", None) for query in IN_OTHER],
     ("GET", "/v1/audit"): [(f"~{query}", None) for query in (*IN_OTHER, "?since_time=0")],
-    ("GET", "/v1/tenants/{tenant}"): [(f"/v1/tenants/{each}", None) for each in ELSEWHERE],
+    ("GET", "/v1/tenants/{tenant}"): [(f"/v1/tenants/{each}", None) for each in OTHER_TENANTS],
     ("GET", "/v1/mappings"): [(f"~{query}", None) for query in (*FILTERS, "?limit=0")],
     ("GET", "/v1/mappings/{tenant}/{address}/{length}"): [
-        (f"/v1/mappings/{tenant}/10.66.2.1/32", None) for tenant in (*ELSEWHERE, "own")
+        (f"/v1/mappings/{tenant}/10.66.2.1/32", None) for tenant in (*OTHER_TENANTS, "own")
     ],
     ("GET", "/v1/resolve"): [
-        (f"~?eid=10.66.2.1&tenant={tenant}", None) for tenant in (*ELSEWHERE, "own")
+        (f"~?eid=10.66.2.1&tenant={tenant}", None) for tenant in (*OTHER_TENANTS, "own")
     ],
     ("GET", "/v1/peers"): [
         (f"~{query}", None)
@@ -340,12 +344,12 @@ PROBES: dict[tuple[str, str], list[tuple[str, object]]] = {
     ("PATCH", "/v1/groups/{name}"): [
         (f"/v1/groups/gate{query}", {"exit": True}) for query in IN_OTHER
     ],
-    ("POST", "/v1/placements"): [("~", NEW_PLACEMENT | {"tenant": each}) for each in ELSEWHERE],
-    ("POST", "/v1/groups"): [("~", NEW_GROUP | {"tenant": each}) for each in ELSEWHERE],
+    ("POST", "/v1/placements"): [("~", NEW_PLACEMENT | {"tenant": each}) for each in OTHER_TENANTS],
+    ("POST", "/v1/groups"): [("~", NEW_GROUP | {"tenant": each}) for each in OTHER_TENANTS],
     ("GET", "/v1/devices/{name}"): [(f"/v1/devices/phone{query}", None) for query in IN_OTHER],
     ("POST", "/v1/devices"): [
         ("~", NEW_DEVICE | {"group": "gate"}),
-        *(("~", NEW_DEVICE | {"tenant": each}) for each in ELSEWHERE),
+        *(("~", NEW_DEVICE | {"tenant": each}) for each in OTHER_TENANTS),
     ],
     **{
         (method, f"/v1/peers/{{name}}{action}"): [
@@ -367,8 +371,8 @@ PROBES: dict[tuple[str, str], list[tuple[str, object]]] = {
         (f"/v1/peers/secret/diff{query}", {"tags": []}) for query in IN_OTHER
     ],
     ("GET", "/v1/policy"): [(f"~{query}", None) for query in IN_OTHER],
-    ("PUT", "/v1/policy"): [(f"~?tenant={each}", {"text": ""}) for each in ELSEWHERE],
-    ("DELETE", "/v1/policy"): [(f"~?tenant={each}", None) for each in ELSEWHERE],
+    ("PUT", "/v1/policy"): [(f"~?tenant={each}", {"text": ""}) for each in OTHER_TENANTS],
+    ("DELETE", "/v1/policy"): [(f"~?tenant={each}", None) for each in OTHER_TENANTS],
     ("POST", "/v1/policy/diff"): [(f"~{query}", {"text": POLICY}) for query in IN_OTHER],
     ("GET", "/v1/policy/why"): [
         (f"~?source={source}&destination={destination}{query.replace('?', '&')}", None)
@@ -377,16 +381,16 @@ PROBES: dict[tuple[str, str], list[tuple[str, object]]] = {
     ],
     ("POST", "/v1/peers"): [
         ("~", NEW_PEER | {"group": "gate"}),
-        *(("~", NEW_PEER | {"tenant": each}) for each in ELSEWHERE),
+        *(("~", NEW_PEER | {"tenant": each}) for each in OTHER_TENANTS),
     ],
     ("POST", "/v1/imports"): [
-        ("~", {"peers": [NEW_PEER | {"tenant": each}]}) for each in ELSEWHERE
+        ("~", {"peers": [NEW_PEER | {"tenant": each}]}) for each in OTHER_TENANTS
     ],
     ("POST", "/v1/invitations"): [
         ("~", {"name": "secret", "replace": True}),
         ("~", {"group": "gate"}),
-        *(("~", {"tenant": each}) for each in ELSEWHERE),
-        *(("~", {"name": "a1", "replace": True, "tenant": each}) for each in ELSEWHERE),
+        *(("~", {"tenant": each}) for each in OTHER_TENANTS),
+        *(("~", {"name": "a1", "replace": True, "tenant": each}) for each in OTHER_TENANTS),
     ],
     ("DELETE", "/v1/invitations/{invitation}"): [("/v1/invitations/{id}", None)],
 }
@@ -421,12 +425,14 @@ async def populate_other_tenant(opened: Opened) -> str:
     return str(invited["id"])
 
 
-def test_every_route_for_tenants_is_probed() -> None:
+def test_every_route_open_to_tenants_has_a_cross_tenant_probe() -> None:
     is_open = (route for route, (_, _, status) in ALLOWED.items() if status != 403)
     assert set(PROBES) == {route for route in is_open if route[1] not in ui_files.FILES}
 
 
-async def test_to_a_tenant_another_is_like_one_that_does_not_exist(opened: Opened) -> None:
+async def test_cross_tenant_requests_do_not_reveal_whether_the_other_tenant_exists(
+    opened: Opened,
+) -> None:
     cluster = opened.cluster
     token = await issue(cluster, "tenant", Role.ADMIN, OWN)
     invitation = await populate_other_tenant(opened)
@@ -455,7 +461,7 @@ def rows_of(opened: Opened, tenant: int) -> list[Row]:
     return [row for row in rows if getattr(row, "tenant", None) == tenant]
 
 
-async def test_a_tenant_uses_the_names_and_addresses_of_another_and_touches_nothing(
+async def test_reusing_another_tenants_names_and_addresses_leaves_that_tenant_unchanged(
     opened: Opened,
 ) -> None:
     token = await issue(opened.cluster, "tenant", Role.ADMIN, OWN)
@@ -465,7 +471,7 @@ async def test_a_tenant_uses_the_names_and_addresses_of_another_and_touches_noth
     by_address = {"name": "r1", "prefixes": ["10.66.9.0/24"], "control_address": "192.0.2.9"}
     requests: list[tuple[Request, int]] = [
         (("POST", "/v1/peers", twin), 201),
-        (("POST", "/v1/devices", NEW_DEVICE), 400),  # The other's gateway is not its default.
+        (("POST", "/v1/devices", NEW_DEVICE), 400),  # It has no gateway of its own.
         (("PATCH", "/v1/peers/a1", {"group": "gate"}), 404),
         (("POST", "/v1/groups", NEW_GROUP | {"name": "gate", "prefixes": ["10.66.8.0/24"]}), 201),
         (("POST", "/v1/devices", NEW_DEVICE | {"name": "phone"}), 201),
@@ -483,7 +489,7 @@ async def test_a_tenant_uses_the_names_and_addresses_of_another_and_touches_noth
     async with opened.session(token) as session:
         for request, status in requests:
             assert (await answer(session, request))[0] == status, request
-    # Keys are unique in the cluster, so this refusal is unavoidable. It names nobody.
+    # Keys are unique in the cluster, so this conflict is unavoidable. It names no peer.
     _, problem = await opened.ask("PATCH", "/v1/peers/a1", token, json={"control_key": OTHER_KEY})
     assert problem["detail"] == "the control key is taken"
     assert rows_of(opened, OTHER) == before
@@ -500,7 +506,7 @@ async def test_a_tenants_stream_has_only_its_own_events(opened: Opened) -> None:
     assert (event["event"], event["tenant"]) == ("deleted", "own")
 
 
-# Repetitions.
+# Idempotence.
 
 # In order: a route, its parameter, its body, and the status of the request and of its repetition.
 REPEATED: list[tuple[str, str, str, object, int, int]] = [
@@ -539,14 +545,13 @@ REPEATED_ELSEWHERE = {
     ("DELETE", "/v1/servers/{name}"),  # test_servers.py
     ("POST", "/v1/placements"),  # cli/test_gateways.py
     ("POST", "/v1/restore"),  # cli/test_changes_and_backups.py
-    ("POST", "/v1/leader"),  # These four change no table.
+    ("POST", "/v1/leader"),  # These three change no table.
     ("POST", "/v1/peers/{name}/diff"),
     ("POST", "/v1/policy/diff"),
-    ("POST", "/v1/test-alert"),
 }
 
 
-async def test_a_repeated_change_changes_nothing(opened: Opened) -> None:
+async def test_write_requests_are_idempotent(opened: Opened) -> None:
     changing = {route for route in ALLOWED if route[0] != "GET"}
     assert {step[:2] for step in REPEATED} | REPEATED_ELSEWHERE == changing
     machine = opened.cluster.machine
@@ -562,7 +567,7 @@ async def test_a_repeated_change_changes_nothing(opened: Opened) -> None:
             assert before != after == machine.copies(), request
 
 
-async def test_a_repeated_invitation_admits_only_one_host(opened: Opened) -> None:
+async def test_two_invitations_for_the_same_name_admit_only_one_host(opened: Opened) -> None:
     cluster = opened.cluster
     for _ in range(2):
         await opened.ask("POST", "/v1/invitations", opened.tokens["operate"], json={"name": "b1"})

@@ -8,13 +8,15 @@ from msgspec.structs import replace
 
 from support.builders.state_machine import ORIGIN, Driver, enrol, set_tenant
 from support.builders.tls_api import issue, opening
-from wgmap_cluster.admin.audit_journal import ENTRIES_PER_TURN, AuditJournal
+from wgmap_cluster.admin.audit_journal import ENTRIES_PER_BATCH, AuditJournal
 from wgmap_cluster.admin.http import auth
 from wgmap_cluster.state.commands import Note
 from wgmap_cluster.state.rows import Role
 
 
-async def test_a_tenant_sees_the_addresses_of_its_own_clients_only(tmp_path: Path) -> None:
+async def test_a_tenant_sees_only_its_own_client_addresses_in_the_audit_trail(
+    tmp_path: Path,
+) -> None:
     async with opening(tmp_path) as opened:
         await opened.cluster.apply(set_tenant(1))
         await opened.cluster.apply(enrol("cpe", 77, tenant=1))
@@ -29,14 +31,14 @@ async def test_a_tenant_sees_the_addresses_of_its_own_clients_only(tmp_path: Pat
             assert len(found) == (1 if last else 0)
 
 
-async def test_each_entry_is_one_line_of_the_journal_across_restarts(
+async def test_each_audit_entry_is_logged_once_as_one_escaped_line_across_restarts(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, "wgmap.audit")
     driver = Driver()
     note = Note("note", "a b=c", '"\n<3>forged', replace(ORIGIN, address="192.0.2.7"), 0)
     for _ in range(2):
-        for _ in range(ENTRIES_PER_TURN):
+        for _ in range(ENTRIES_PER_BATCH):
             driver.done(note)
         await AuditJournal(driver.machine, tmp_path).catch_up()
     lines = [record.getMessage() for record in caplog.records if record.name == "wgmap.audit"]
@@ -47,7 +49,7 @@ async def test_each_entry_is_one_line_of_the_journal_across_restarts(
     )
 
 
-async def test_wrong_tokens_are_all_counted_and_some_are_logged(
+async def test_invalid_tokens_are_all_counted_but_their_logging_is_rate_limited(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(auth, "now", lambda: 0.0)

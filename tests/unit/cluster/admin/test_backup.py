@@ -47,7 +47,7 @@ def cluster() -> Driver:
     return driver
 
 
-def pieces(driver: Driver, encryption: backup.Encryption | None = None) -> list[bytes]:
+def chunks(driver: Driver, encryption: backup.Encryption | None = None) -> list[bytes]:
     return list(backup.write(driver.machine.state, driver.machine.index, "then", "ms1", encryption))
 
 
@@ -57,9 +57,9 @@ def rows(written: list[bytes]) -> Iterator[Row]:
             yield from frame.rows()
 
 
-def test_what_is_written_is_read_however_it_is_cut() -> None:
+def test_a_backup_round_trips_whatever_the_chunk_size() -> None:
     driver = cluster()
-    written = pieces(driver)
+    written = chunks(driver)
     whole = list(backup.read(written))
     head = whole[0]
     assert isinstance(head, backup.Head)
@@ -71,8 +71,8 @@ def test_what_is_written_is_read_however_it_is_cut() -> None:
     assert kinds == sorted(kinds, key=backup.KEPT.index)
 
 
-def test_every_cut_and_every_flipped_byte_is_noticed() -> None:
-    data = b"".join(pieces(cluster()))
+def test_every_truncation_and_every_corrupted_byte_is_detected() -> None:
+    data = b"".join(chunks(cluster()))
     for length in range(len(data)):
         with pytest.raises(backup.BackupError):
             list(backup.read([data[:length]]))
@@ -85,33 +85,33 @@ def test_every_cut_and_every_flipped_byte_is_noticed() -> None:
         list(backup.read([data + b"x"]))
 
 
-def test_a_frame_that_is_left_out_is_noticed() -> None:
-    written = pieces(cluster())
+def test_a_missing_frame_is_detected() -> None:
+    written = chunks(cluster())
     with pytest.raises(backup.BackupError, match="does not fit"):
         list(backup.read([*written[:-2], written[-1]]))
 
 
-def test_a_picture_of_the_moment() -> None:
+def test_a_backup_is_a_snapshot_that_ignores_changes_made_while_it_is_written() -> None:
     driver = cluster()
     writing = backup.write(driver.machine.state, 1, "then", "ms1", None)
-    before = b"".join(pieces(driver))
+    before = b"".join(chunks(driver))
     begun = [next(writing)]
     driver.done(Revoke("a1", ORIGIN))
     assert sum(isinstance(row, Mapping) for row in rows([*begun, *writing])) == 2
-    assert before != b"".join(pieces(driver))
+    assert before != b"".join(chunks(driver))
 
 
 # Encryption.
 
 
-def test_only_the_operators_key_opens_it_and_only_unaltered() -> None:
+def test_decryption_fails_with_a_wrong_key_or_a_tampered_backup() -> None:
     driver = cluster()
     operator = PrivateKey.generate()
     keys = backup.Keys("ms1", {"control.key": b"k" * 32})
     encryption = backup.Encryption(operator.public, keys)
-    envelope, *frames = backup.read(pieces(driver, encryption))
-    _, *again = backup.read(pieces(driver, encryption))
-    head, *body = backup.read(pieces(driver))
+    envelope, *frames = backup.read(chunks(driver, encryption))
+    _, *again = backup.read(chunks(driver, encryption))
+    head, *body = backup.read(chunks(driver))
     assert isinstance(envelope, backup.Envelope)
     assert list(backup.read(backup.decrypt(envelope, frames, operator))) == [head, keys, *body]
     for attempt in (
@@ -126,7 +126,7 @@ def test_only_the_operators_key_opens_it_and_only_unaltered() -> None:
         with pytest.raises(ConfigError):
             list(backup.read(backup.decrypt(*attempt)))
     with pytest.raises(ConfigError, match="not a public key"):
-        pieces(driver, backup.Encryption(PublicKey(bytes(32)), keys))
+        chunks(driver, backup.Encryption(PublicKey(bytes(32)), keys))
 
 
 # Numbers that must never decrease.
@@ -136,7 +136,7 @@ def test_only_the_operators_key_opens_it_and_only_unaltered() -> None:
 @example(version=1023, later=0, earlier=AHEAD - 2)
 @example(version=3072, later=AHEAD - 1, earlier=0)
 @given(st.integers(1, 4095), st.integers(0, AHEAD - 1), st.integers(0, AHEAD - 2))
-def test_versions_are_newer_than_all_that_can_have_been_served(
+def test_restored_mapping_versions_are_newer_than_any_that_agents_may_have_cached(
     version: int, later: int, earlier: int
 ) -> None:
     """The backup misses ``later`` changes; agents hold a version ``earlier`` than the backup's."""
@@ -152,12 +152,12 @@ def test_versions_are_newer_than_all_that_can_have_been_served(
 
 def restored(driver: Driver, *revoked: str) -> tuple[RowConverter, dict[tuple[type, object], Row]]:
     converter = RowConverter(123.0, revoked)
-    first = list(converter.convert(rows(pieces(driver))))
-    assert not any(isinstance(row, Peer) for row in first), "they are last"
+    first = list(converter.convert(rows(chunks(driver))))
+    assert not any(isinstance(row, Peer) for row in first), "peers are restored last"
     return converter, {(type(row), row.key): row for row in (*first, *converter.finish())}
 
 
-def test_rows_come_back_with_numbers_that_continue() -> None:
+def test_a_restore_keeps_rows_and_advances_versions_and_revocation_numbers() -> None:
     driver = cluster()
     state = driver.machine.state
     (_, table) = restored(driver)
@@ -174,7 +174,7 @@ def test_rows_come_back_with_numbers_that_continue() -> None:
     assert (row.last_audit, row.last_peer) == (5, 3)
 
 
-def test_the_new_cluster_keeps_its_id_and_its_clock() -> None:
+def test_the_target_cluster_of_a_restore_keeps_its_id_and_its_clock() -> None:
     old = cluster()
     new = Driver()
     own = replace(new.machine.state.cluster, id=b"n" * 16, clock=7.0)
@@ -184,16 +184,20 @@ def test_the_new_cluster_keeps_its_id_and_its_clock() -> None:
     new.done(RestoreBegin(digest, own.control_prefix, ORIGIN))
     new.done(RestoreRows(digest, 1, data))
     new.done(RestoreEnd(digest, 1, "", ORIGIN))
-    there = new.machine.state.cluster
-    assert (there.id, there.clock, there.last_peer) == (own.id, own.clock, 3)
+    restored_cluster = new.machine.state.cluster
+    assert (restored_cluster.id, restored_cluster.clock, restored_cluster.last_peer) == (
+        own.id,
+        own.clock,
+        3,
+    )
 
 
-def test_a_server_that_is_added_meanwhile_stays_in_the_audit_trail() -> None:
+def test_a_server_removal_during_a_restore_stays_in_the_audit_trail() -> None:
     converter = RowConverter(0.0, ())
     new = Driver()
     digest = b"d" * 32
     new.done(RestoreBegin(digest, new.machine.state.cluster.control_prefix, ORIGIN))
-    first, *others = pack(converter.convert(rows(pieces(cluster()))), 100)
+    first, *others = pack(converter.convert(rows(chunks(cluster()))), 100)
     new.done(RestoreRows(digest, 1, first))
     new.done(RetireServer("ms3", ORIGIN))
     others += pack(converter.finish(), 100)
@@ -204,7 +208,7 @@ def test_a_server_that_is_added_meanwhile_stays_in_the_audit_trail() -> None:
     assert actions == ["bootstrap", "enrol", "enrol", "enrol", "revoke", "retire server", "restore"]
 
 
-def test_who_was_revoked_since_does_not_come_back() -> None:
+def test_peers_listed_as_revoked_since_the_backup_are_restored_as_revoked() -> None:
     driver = cluster()
     state = driver.machine.state
     (converter, table) = restored(driver, "a2", "a3", "a9")
@@ -221,15 +225,15 @@ def test_who_was_revoked_since_does_not_come_back() -> None:
     row = table[Revocation, number]
     own = (prefix("10.66.2.0/24"),)
     assert row == Revocation(number, 2, 0, own, key(77), state.peers[2].id, "a2", barred_key=key(2))
-    there = table[Cluster, 0]
-    assert isinstance(there, Cluster)
-    assert there.last_revocation >= number
-    assert table[Peer, 3] == state.peers[3], "it was before"
+    restored_cluster = table[Cluster, 0]
+    assert isinstance(restored_cluster, Cluster)
+    assert restored_cluster.last_revocation >= number
+    assert table[Peer, 3] == state.peers[3], "it was already revoked in the backup"
 
 
-def test_a_second_restore_continues_from_the_first() -> None:
+def test_a_second_restore_raises_the_version_floor_again() -> None:
     driver = cluster()
     driver.machine.state.put(replace(driver.machine.state.cluster, version_floor=1024))
-    there = restored(driver)[1][Cluster, 0]
-    assert isinstance(there, Cluster)
-    assert there.version_floor == 2 * AHEAD
+    restored_cluster = restored(driver)[1][Cluster, 0]
+    assert isinstance(restored_cluster, Cluster)
+    assert restored_cluster.version_floor == 2 * AHEAD

@@ -38,7 +38,9 @@ async def http(cluster: Cluster) -> AsyncIterator[Http]:
         yield session
 
 
-async def test_etag_and_if_match(http: Http) -> None:
+async def test_a_patch_succeeds_with_the_current_etag_and_gets_412_with_a_stale_one(
+    http: Http,
+) -> None:
     async with http.get("/v1/peers/a1") as response:
         tag = response.headers["ETag"]
     assert tag == f'"{revision(1)}"'
@@ -61,7 +63,7 @@ async def test_a_malformed_etag_is_refused(http: Http) -> None:
     ("kind", "settings"),
     [("peers", {"prefixes": ["10.66.2.1/32"], "control_address": "127.0.0.2"}), ("tenants", {})],
 )
-async def test_an_etag_does_not_fit_the_next_owner_of_the_name(
+async def test_an_old_etag_does_not_match_a_resource_recreated_with_the_same_name(
     http: Http, kind: str, settings: dict[str, object]
 ) -> None:
     async def send(method: str, path: str, body: object = None, tag: str = "*") -> int:
@@ -112,7 +114,7 @@ async def test_a_change_never_undoes_a_concurrent_change(
     assert (spec.limit, len(spec.allowed_endpoints)) == (5, endpoints)
 
 
-async def test_a_peer_that_took_over_the_name_keeps_its_own_key_and_prefixes(
+async def test_a_patch_that_races_with_name_reuse_keeps_the_new_peers_key_and_prefixes(
     cluster: Cluster, http: Http, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rename = state_machine.set_peer(cluster.machine, "a1", new_name="old")
@@ -124,7 +126,7 @@ async def test_a_peer_that_took_over_the_name_keeps_its_own_key_and_prefixes(
     assert cluster.machine.state.peers[1].spec.limit == 0
 
 
-async def test_a_tenant_is_changed_where_its_values_are_those_that_were_seen(
+async def test_a_tenants_etag_follows_its_values_and_a_stale_one_gets_412(
     cluster: Cluster, http: Http
 ) -> None:
     await cluster.set_tenant(7)
@@ -146,7 +148,7 @@ async def test_a_tenant_is_changed_where_its_values_are_those_that_were_seen(
         assert response.headers["ETag"] == first, "the same values"
 
 
-async def test_of_two_who_revoke_one_revision_the_one_that_was_changed_stays(http: Http) -> None:
+async def test_revoking_with_a_stale_etag_gets_412_and_does_not_revoke_the_peer(http: Http) -> None:
     path = "/v1/peers/a1/revoke"
     tag = {"If-Match": f'"{revision(1)}"'}
     async with http.patch("/v1/peers/a1", json={"limit": 7}) as response:
@@ -177,14 +179,14 @@ BAD: dict[str, tuple[str, str, object, int]] = {
     "limit": ("GET", "/v1/audit?limit=10001", None, 400),
     "word": ("GET", "/v1/audit?after=1", None, 400),
     "number": ("GET", "/v1/revocations?since=x", None, 400),
-    "seal": ("GET", "/v1/backup?encrypt_to=x", None, 400),
-    "seal without keys": ("GET", f"/v1/backup?encrypt_to={'A' * 43}%3D", None, 400),
+    "bad encryption key": ("GET", "/v1/backup?encrypt_to=x", None, 400),
+    "no server keys": ("GET", f"/v1/backup?encrypt_to={'A' * 43}%3D", None, 400),
     "restore": ("POST", "/v1/restore", {"digest": "x"}, 400),
 }
 
 
 @pytest.mark.parametrize(("method", "path", "body", "status"), BAD.values(), ids=BAD)
-async def test_bad_input(
+async def test_an_invalid_request_gets_a_problem_document_and_changes_nothing(
     cluster: Cluster, http: Http, method: str, path: str, body: object, status: int
 ) -> None:
     before = cluster.machine.copies()
@@ -206,14 +208,16 @@ async def test_bad_input(
         b'{"digest": "' + b"0" * 64 + b'"}\nwgmap backup\n',
     ],
 )
-async def test_a_restore_of_no_backup(cluster: Cluster, http: Http, data: bytes) -> None:
+async def test_restoring_an_invalid_backup_gets_400_and_changes_nothing(
+    cluster: Cluster, http: Http, data: bytes
+) -> None:
     before = cluster.machine.copies()
     async with http.post("/v1/restore", data=io.BytesIO(data)) as response:
         assert response.status == 400
     assert cluster.machine.copies() == before
 
 
-async def test_the_position_of_the_peer_at_fault(http: Http) -> None:
+async def test_a_failed_import_reports_the_position_of_the_conflicting_peer(http: Http) -> None:
     peers = [
         {"name": f"b{n}", "prefixes": [f"10.66.{70 + n}.0/24"], "control_address": f"10.0.0.{n}"}
         for n in range(1, 4)
@@ -227,7 +231,7 @@ async def test_the_position_of_the_peer_at_fault(http: Http) -> None:
         assert await response.json() == {"enrolled": 2, "unchanged": 0}
 
 
-async def test_limits_are_conflicts(http: Http) -> None:
+async def test_exceeding_a_peers_prefix_limit_gets_409_conflict(http: Http) -> None:
     async with http.patch("/v1/peers/a1", json={"limit": 1}):
         pass
     more = {"prefixes": ["10.66.1.0/24", "10.66.2.0/24"]}
@@ -236,7 +240,9 @@ async def test_limits_are_conflicts(http: Http) -> None:
         assert "limit is 1" in (await response.json())["detail"]
 
 
-async def test_what_was_revoked_since(cluster: Cluster, http: Http) -> None:
+async def test_only_revocations_after_the_given_number_are_listed(
+    cluster: Cluster, http: Http
+) -> None:
     await cluster.apply(state_machine.register(1, 1, "10.66.1.1/32", data=42))
     await cluster.apply(Revoke("a1", state_machine.ORIGIN))
     for since, numbers in ((0, [1]), (1, []), (7, [])):
@@ -255,7 +261,7 @@ async def test_what_was_revoked_since(cluster: Cluster, http: Http) -> None:
     }
 
 
-async def test_revocations_in_bounded_answers(cluster: Cluster) -> None:
+async def test_revocations_are_paginated_without_gaps(cluster: Cluster) -> None:
     for number in range(2, 7):
         await cluster.apply(state_machine.enrol(f"b{number}", number, f"10.66.{number}.0/24"))
         await cluster.apply(Revoke(f"b{number}", state_machine.ORIGIN))
@@ -270,12 +276,12 @@ async def test_revocations_in_bounded_answers(cluster: Cluster) -> None:
 
 
 @pytest.mark.slow
-async def test_a_client_that_does_not_read_is_dropped_and_told(
+async def test_a_slow_event_consumer_is_dropped_and_told_to_list_again(
     cluster: Cluster, http: Http, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("wgmap_cluster.state.events.MAX_EVENTS", MAX_RECENT)
     async with http.get("/v1/events?follow=1") as response:
-        await eventually(lambda: cluster.api.events.followers.total() == 1)
+        await eventually(lambda: cluster.api.events.open_streams.total() == 1)
         for nonce in range(1, 9 * MAX_RECENT):
             await cluster.apply(state_machine.register(1, nonce, "10.66.1.1/32", data=nonce % 200))
         async with asyncio.timeout(TIMEOUT_S):
@@ -283,10 +289,10 @@ async def test_a_client_that_does_not_read_is_dropped_and_told(
     last = json.loads(lines[-1])
     assert (last["event"], "list again" in last["detail"]) == ("dropped", True)
     assert 1 < len(lines) < 9 * MAX_RECENT
-    await eventually(lambda: cluster.api.events.followers.total() == 0)
+    await eventually(lambda: cluster.api.events.open_streams.total() == 0)
 
 
-async def test_a_client_that_reads_nothing_is_cut_off(
+async def test_a_client_that_reads_nothing_is_disconnected_after_the_write_timeout(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The client never gets a truncated answer that looks complete, and is disconnected."""

@@ -19,7 +19,7 @@ def server(*contacts: Contact) -> tuple[ClusterLog, Contacts, Responders]:
     return log, Contacts("ms1", driver.machine, log, Queries(driver.machine, log)), responders
 
 
-async def test_each_server_knows_its_own_and_together_they_know_all() -> None:
+async def test_contacts_are_merged_from_the_notifications_of_all_reachable_servers() -> None:
     log, contacts, _ = server(Contact(1, 2, 5.0, "acknowledged"))
     other = Responders(Contact(1, 2, 2.0, "pending"), Contact(3, 1, 9.0, "timed_out"))
     log.neighbours["ms2"] = other.contacts
@@ -40,7 +40,7 @@ async def test_each_server_knows_its_own_and_together_they_know_all() -> None:
     assert (await contacts.list_contacts("a9"))["contacts"] == [], "there is no such peer"
 
 
-async def test_servers_without_a_responder_or_a_connection_are_named() -> None:
+async def test_servers_without_a_responder_or_a_connection_are_listed_as_unreachable() -> None:
     log, contacts, responders = server()
     others = Responders()
     log.neighbours["ms2"] = others.contacts

@@ -86,7 +86,7 @@ async def test_operator_and_server_are_audited(cluster: Cluster) -> None:
         "no identity",
     ],
 )
-async def test_enrolment_that_does_not_fit(
+async def test_a_conflicting_or_invalid_enrolment_is_refused(
     cluster: Cluster, change: dict[str, object], error: type[WgmapError]
 ) -> None:
     await add(cluster)
@@ -109,7 +109,9 @@ async def test_enrolment_that_does_not_fit(
         "8.8.8.0/24",  # outside the overlay
     ],
 )
-async def test_prefix_that_nobody_may_have(cluster: Cluster, prefix: str) -> None:
+async def test_a_reserved_prefix_or_one_outside_the_overlay_is_refused(
+    cluster: Cluster, prefix: str
+) -> None:
     with pytest.raises(ConfigError, match=r"prefix"):
         await add(cluster, like_a1(prefixes=(ipaddress.ip_network(prefix),)))
     assert not cluster.machine.state.peers
@@ -143,7 +145,9 @@ async def test_too_large_a_request_is_refused(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("fault", ["no quorum", "no answer"])
-async def test_without_a_quorum_nothing_is_promised(cluster: Cluster, fault: str) -> None:
+async def test_changes_fail_as_unavailable_without_a_quorum_or_its_reply(
+    cluster: Cluster, fault: str
+) -> None:
     await cluster.apply(state_machine.enrol("stolen", 99, "10.66.99.1/32"))
     cluster.log.quorum = fault != "no quorum"
     cluster.log.loses_answers = fault == "no answer"
@@ -154,7 +158,7 @@ async def test_without_a_quorum_nothing_is_promised(cluster: Cluster, fault: str
         await cluster.api.revocations.revoke_peer("stolen", ORIGIN)
 
 
-async def test_repeating_after_an_unknown_end_succeeds(cluster: Cluster) -> None:
+async def test_retrying_an_enrolment_after_a_lost_reply_succeeds(cluster: Cluster) -> None:
     cluster.log.loses_answers = True
     with pytest.raises(UnavailableError):
         await add(cluster)
@@ -163,7 +167,7 @@ async def test_repeating_after_an_unknown_end_succeeds(cluster: Cluster) -> None
     assert not await add(cluster)
 
 
-async def test_peers_are_shown_with_what_they_registered(cluster: Cluster) -> None:
+async def test_a_peer_is_shown_with_its_registration_state_and_mappings(cluster: Cluster) -> None:
     await add(cluster)
     enrolled = cluster.api.peers.show_peer("a1")
     assert (enrolled["registered"], enrolled["last_seen"]) == (False, None)
@@ -179,14 +183,14 @@ async def test_peers_are_shown_with_what_they_registered(cluster: Cluster) -> No
     assert (revoked["registered"], revoked["revoked"]) == (False, True)
 
 
-async def test_unknown_peers(cluster: Cluster) -> None:
+async def test_showing_or_revoking_an_unknown_peer_fails_as_not_found(cluster: Cluster) -> None:
     with pytest.raises(NotFoundError, match="a9"):
         cluster.api.peers.show_peer("a9")
     with pytest.raises(NotFoundError, match="a9"):
         await cluster.api.revocations.revoke_peer("a9", ORIGIN)
 
 
-async def test_revocation_is_confirmed_by_all(cluster: Cluster) -> None:
+async def test_revocation_is_confirmed_by_all_servers(cluster: Cluster) -> None:
     await add(cluster)
     async with asyncio.timeout(STALENESS_S):
         revoked = await cluster.api.revocations.revoke_peer("a1", ORIGIN)
@@ -206,7 +210,7 @@ async def test_revocation_waits_for_a_slow_server(cluster: Cluster) -> None:
     assert (await revoking)["unconfirmed"] == []
 
 
-async def test_revocation_names_who_did_not_confirm(cluster: Cluster) -> None:
+async def test_revocation_lists_an_unreachable_server_as_unconfirmed(cluster: Cluster) -> None:
     await add(cluster)
     cluster.log.lose("ms2")
     loop = asyncio.get_running_loop()
@@ -220,7 +224,7 @@ async def test_revocation_names_who_did_not_confirm(cluster: Cluster) -> None:
     assert again["unconfirmed"] == ["ms2"]
 
 
-async def test_a_revocation_is_reported_while_the_replica_starts_again(
+async def test_a_revocation_is_reported_as_unconfirmed_while_the_replica_restarts(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await add(cluster)
@@ -239,7 +243,7 @@ async def test_a_revocation_is_reported_while_the_replica_starts_again(
     assert (revoked["confirmed"], revoked["unconfirmed"]) == ([], ["ms1", "ms2", "ms3"])
 
 
-async def test_a_responder_that_has_not_applied_it_has_not_confirmed(cluster: Cluster) -> None:
+async def test_a_revocation_is_unconfirmed_until_the_responder_applies_it(cluster: Cluster) -> None:
     await add(cluster)
     cluster.log.followers.discard("ms3")
     cluster.log.hear("ms3", 99, served=1)
@@ -252,7 +256,9 @@ async def test_a_responder_that_has_not_applied_it_has_not_confirmed(cluster: Cl
     assert revoked["unconfirmed"] == ["ms1"]
 
 
-async def test_server_that_never_responded_has_not_confirmed(cluster: Cluster) -> None:
+async def test_a_server_that_never_responded_has_not_confirmed_a_revocation(
+    cluster: Cluster,
+) -> None:
     await add(cluster)
     del cluster.log.others["ms3"]
     cluster.log.followers.discard("ms3")
@@ -261,7 +267,9 @@ async def test_server_that_never_responded_has_not_confirmed(cluster: Cluster) -
     assert revoked["unconfirmed"] == ["ms3"]
 
 
-async def test_status_of_all_servers(cluster: Cluster) -> None:
+async def test_status_lists_the_leader_a_follower_and_an_unreachable_server(
+    cluster: Cluster,
+) -> None:
     await add(cluster)
     cluster.log.hear("ms2", 1, fresh=False, agents=2)
     cluster.log.lose("ms3")
@@ -276,7 +284,7 @@ async def test_status_of_all_servers(cluster: Cluster) -> None:
     ]
 
 
-async def test_status_without_a_leader(cluster: Cluster) -> None:
+async def test_status_during_an_election_shows_candidates_and_no_leader(cluster: Cluster) -> None:
     cluster.log.candidate = True
     cluster.log.leader = None
     cluster.fresh = False
@@ -293,7 +301,7 @@ async def test_status_without_a_leader(cluster: Cluster) -> None:
     assert cluster.api.status.show_status()["servers"][1]["state"] == "candidate"
 
 
-def test_status_before_the_bootstrap(tmp_path: Path) -> None:
+def test_status_before_the_bootstrap_has_no_cluster_id_and_only_this_server(tmp_path: Path) -> None:
     machine = Machine()
     log = ClusterLog(machine)
     api = AdminApi(
@@ -305,7 +313,7 @@ def test_status_before_the_bootstrap(tmp_path: Path) -> None:
     assert [server["name"] for server in status["servers"]] == ["ms1"]
 
 
-async def test_enrolment_before_the_bootstrap(tmp_path: Path) -> None:
+async def test_enrolment_before_the_bootstrap_fails_as_unavailable(tmp_path: Path) -> None:
     machine = Machine()
     log = ClusterLog(machine)
     api = AdminApi(
@@ -316,7 +324,7 @@ async def test_enrolment_before_the_bootstrap(tmp_path: Path) -> None:
         await api.peers.add_peer(A1, ORIGIN)
 
 
-async def test_longest_prefix_of_the_tenant_is_found(cluster: Cluster) -> None:
+async def test_resolve_returns_the_longest_prefix_match_within_the_tenant(cluster: Cluster) -> None:
     await add(cluster, like_a1(prefixes=(ipaddress.ip_network("10.66.0.0/16"),)))
     await cluster.apply(state_machine.register(1, 1, "10.66.0.0/16", "10.66.5.0/24"))
     await cluster.set_tenant(1)
@@ -340,7 +348,7 @@ async def test_resolving_without_a_quorum_is_not_authoritative(cluster: Cluster)
     assert not (await cluster.api.mappings.resolve(eid))["authoritative"]
 
 
-def test_notes_round_trip_and_ignore_what_they_do_not_know() -> None:
+def test_server_status_notes_round_trip_and_malformed_ones_are_ignored() -> None:
     for note in (
         ServerNote(0, False, None),
         ServerNote(1 << 60, True, 100_000, candidate=True, served=1 << 59, release="1.2.3"),
@@ -359,7 +367,9 @@ def test_notes_round_trip_and_ignore_what_they_do_not_know() -> None:
         assert ServerNote.decode(data) is None
 
 
-async def test_what_is_restored_without_its_peer_yet_is_named(cluster: Cluster) -> None:
+async def test_during_a_restore_mappings_are_unavailable_but_revocations_are_listed(
+    cluster: Cluster,
+) -> None:
     """Peers are restored last, and an interrupted restore may stay incomplete for a long time."""
     await cluster.apply(
         RestoreBegin(b"d" * 32, state_machine.prefix(str(state_machine.CONTROL)), ORIGIN)

@@ -1,4 +1,4 @@
-"""A client continues a stream on any server, or is told to list again."""
+"""A client resumes an event stream on any server, or is told to list again."""
 
 import asyncio
 import json
@@ -47,8 +47,8 @@ def end(cluster: Cluster, tenant: int | None = None) -> str:
 
 
 async def after(cluster: Cluster, position: str, tenant: str | None = None) -> list[Any]:
-    pieces = cluster.api.events.stream_events(ORIGIN, tenant=tenant, last_event_id=position)
-    return [json.loads(line) async for piece in pieces for line in piece.splitlines()]
+    chunks = cluster.api.events.stream_events(ORIGIN, tenant=tenant, last_event_id=position)
+    return [json.loads(line) async for chunk in chunks for line in chunk.splitlines()]
 
 
 async def twin_of(cluster: Cluster) -> Cluster:
@@ -69,7 +69,7 @@ async def get(cluster: Cluster, path: str, position: str = "") -> AsyncIterator[
 
 
 @pytest.mark.parametrize(("number", "name"), [(None, None), (ACME, "acme")])
-async def test_another_server_continues_after_any_event_even_within_a_batch(
+async def test_another_server_resumes_a_stream_after_any_event_even_within_a_batch(
     cluster: Cluster, number: int | None, name: str | None
 ) -> None:
     start = end(cluster, number)
@@ -79,8 +79,8 @@ async def test_another_server_continues_after_any_event_even_within_a_batch(
     for _ in range(2):  # A new leader repeats it.
         await cluster.apply(SetPresence((Presence(2, False, 60),), wall_s=240))
     seen = await after(cluster, start, name)
-    told = [f"{event['event']} {event['subject']}" for event in seen]
-    assert told == ["enrolled a1", "enrolled a2", "online a1", "online a2", "offline a2"]
+    summaries = [f"{event['event']} {event['subject']}" for event in seen]
+    assert summaries == ["enrolled a1", "enrolled a2", "online a1", "online a2", "offline a2"]
     assert seen[-1]["time"] == "1970-01-01T00:04:00+00:00"
     assert seen[-1]["detail"] == "last seen 1970-01-01T00:01:00+00:00"
     twin = await twin_of(cluster)
@@ -90,7 +90,7 @@ async def test_another_server_continues_after_any_event_even_within_a_batch(
 
 @pytest.mark.parametrize("query", ["", "tenant=default"])
 @pytest.mark.parametrize("resource", ["peers", "mappings", "groups", "invitations"])
-async def test_a_stream_joins_a_list_without_a_gap(
+async def test_a_stream_resumes_from_a_listings_last_event_id_without_a_gap(
     cluster: Cluster, resource: str, query: str
 ) -> None:
     async with get(cluster, f"/v1/{resource}?{query}") as listing:
@@ -102,7 +102,9 @@ async def test_a_stream_joins_a_list_without_a_gap(
         assert b'"registered"' in await stream.content.readline()
 
 
-async def test_other_tenants_change_neither_a_position_nor_its_life(cluster: Cluster) -> None:
+async def test_other_tenants_affect_neither_a_tenants_event_ids_nor_their_retention(
+    cluster: Cluster,
+) -> None:
     start = end(cluster, ACME)
     quiet = await twin_of(cluster)
     for subject in range(TENANT_EVENTS - 1):
@@ -116,7 +118,7 @@ async def test_other_tenants_change_neither_a_position_nor_its_life(cluster: Clu
             await after(server, start, "acme")
 
 
-async def test_an_old_or_foreign_position_is_gone(cluster: Cluster) -> None:
+async def test_an_expired_foreign_or_malformed_event_id_gets_410_gone(cluster: Cluster) -> None:
     old = end(cluster)
     await note(cluster, 0, *range(CLUSTER_EVENTS))
     for position in (old, end(cluster, 0), "0-", "99-0", "9" * 5000, "nonsense"):
@@ -128,18 +130,20 @@ async def test_an_old_or_foreign_position_is_gone(cluster: Cluster) -> None:
     assert "list again" in ended.err
 
 
-async def test_a_position_does_not_fit_the_next_tenant_of_that_name(cluster: Cluster) -> None:
+async def test_an_event_id_is_invalid_for_a_tenant_recreated_with_the_same_name(
+    cluster: Cluster,
+) -> None:
     stream = cluster.api.events.stream_events(ORIGIN, follow=True, tenant="acme")
     position = json.loads(await anext(stream))["id"]
     await cluster.apply(DeleteTenant(ACME, ORIGIN))
     await cluster.set_tenant(ACME, name="acme")
-    assert [json.loads(piece)["event"] async for piece in stream] == ["dropped"]
+    assert [json.loads(chunk)["event"] async for chunk in stream] == ["dropped"]
     assert [event["event"] for event in cluster.api.events.recent(ACME)] == ["tenant added"]
     with pytest.raises(GoneError):
         await after(cluster, position, "acme")
 
 
-async def test_a_position_does_not_fit_a_log_that_has_lost_its_event(cluster: Cluster) -> None:
+async def test_an_event_id_is_invalid_in_a_log_that_has_lost_that_event(cluster: Cluster) -> None:
     survivor = await twin_of(cluster)
     await note(cluster, ACME, "lost")
     await note(survivor, ACME, "another")
@@ -147,7 +151,7 @@ async def test_a_position_does_not_fit_a_log_that_has_lost_its_event(cluster: Cl
         await after(survivor, end(cluster))
 
 
-async def test_a_server_that_is_behind_catches_up_first(
+async def test_a_lagging_server_catches_up_before_it_resumes_a_stream(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     slow = await twin_of(cluster)
@@ -161,7 +165,7 @@ async def test_a_server_that_is_behind_catches_up_first(
     assert await after(slow, end(cluster)) == []
 
 
-async def test_a_server_without_a_quorum_sends_remote_clients_away(
+async def test_a_server_without_a_quorum_ends_and_refuses_remote_event_streams(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("wgmap_cluster.admin.api.events.KEEPALIVE_S", 0)
@@ -177,7 +181,9 @@ async def test_a_server_without_a_quorum_sends_remote_clients_away(
         await after(cluster, position, "acme")
 
 
-async def test_the_state_has_exactly_the_events_of_the_feeds(cluster: Cluster) -> None:
+async def test_the_state_retains_exactly_the_events_of_the_cluster_and_tenant_feeds(
+    cluster: Cluster,
+) -> None:
     random = Random(1)
     state = cluster.machine.state
     for _ in range(300):
@@ -199,7 +205,7 @@ async def test_the_state_has_exactly_the_events_of_the_feeds(cluster: Cluster) -
 
 
 @pytest.mark.slow
-async def test_the_command_prints_each_event_once_across_restarts(tmp_path: Path) -> None:
+async def test_events_follow_prints_each_event_once_across_server_restarts(tmp_path: Path) -> None:
     cluster = await found(tmp_path / "admin.sock")
     server = AdminServer(cluster.api, cluster.socket)
     await server.start()
@@ -209,7 +215,7 @@ async def test_the_command_prints_each_event_once_across_restarts(tmp_path: Path
     )
     assert process.stdout is not None
     try:
-        await eventually(lambda: cluster.api.events.followers.total() == 1)
+        await eventually(lambda: cluster.api.events.open_streams.total() == 1)
         for subject in ("first", "second"):
             await server.stop()
             await note(cluster, 0, subject)

@@ -1,4 +1,4 @@
-"""The event stream: its contents and its limits. ``test_event_positions.py`` continues it."""
+"""The event stream: its contents and its limits. ``test_event_positions.py`` resumes streams."""
 
 import asyncio
 import json
@@ -18,7 +18,7 @@ from wgmap.errors import GoneError, UnavailableError
 from wgmap_cluster.admin import recent
 from wgmap_cluster.admin.api.events import MAX_PER_CALLER
 from wgmap_cluster.admin.api.root import AdminApi
-from wgmap_cluster.admin.api.route import Pieces
+from wgmap_cluster.admin.api.route import Chunks
 from wgmap_cluster.state.commands import Expire, Origin, Renew
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.stream.proposer import Proposer
@@ -39,7 +39,9 @@ def events_of(cluster: Cluster) -> list[tuple[str, str, str]]:
     ]
 
 
-async def test_a_peers_life(cluster: Cluster) -> None:
+async def test_registration_withdrawal_and_expiry_cause_events_but_renewals_do_not(
+    cluster: Cluster,
+) -> None:
     await cluster.apply(state_machine.register(1, 1, "10.66.1.1/32", ttl=1))
     await cluster.apply(state_machine.register(1, 1, "10.66.1.1/32", ttl=1))
     await cluster.apply(Renew((1,)))
@@ -66,7 +68,7 @@ async def test_a_registration_has_the_time_of_its_proposal(cluster: Cluster) -> 
     assert event["time"] >= before
 
 
-async def test_who_leads(cluster: Cluster) -> None:
+async def test_electing_and_losing_a_leader_cause_events(cluster: Cluster) -> None:
     await eventually(lambda: ("leader elected", "ms1", "") in events_of(cluster))
     cluster.log.leader = None
     await eventually(lambda: events_of(cluster)[-1] == ("leader lost", "", "after ms1"))
@@ -74,7 +76,7 @@ async def test_who_leads(cluster: Cluster) -> None:
     await eventually(lambda: events_of(cluster)[-1] == ("leader elected", "ms2", ""))
 
 
-async def test_streams_are_limited_for_each_caller_and_no_limit_is_shared(cluster: Cluster) -> None:
+async def test_open_streams_are_limited_per_caller_and_not_globally(cluster: Cluster) -> None:
     hub = cluster.api.events
     async with AsyncExitStack() as held:
         for number in range(100):
@@ -86,7 +88,7 @@ async def test_streams_are_limited_for_each_caller_and_no_limit_is_shared(cluste
                 assert b"started" in await anext(first)
             with pytest.raises(UnavailableError, match="close one"):
                 await anext(hub.stream_events(caller, follow=True))
-    assert hub.followers.total() == 0
+    assert hub.open_streams.total() == 0
 
 
 async def test_events_and_charts_survive_a_restart(cluster: Cluster, tmp_path: Path) -> None:
@@ -102,7 +104,7 @@ async def test_events_and_charts_survive_a_restart(cluster: Cluster, tmp_path: P
     assert api.history.list_samples() == cluster.api.history.list_samples() != []
 
 
-async def test_a_damaged_file_and_that_of_another_cluster_are_ignored(
+async def test_a_saved_events_file_is_ignored_if_corrupt_or_from_another_cluster(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     await eventually(lambda: bool(cluster.api.events.observations))
@@ -115,13 +117,13 @@ async def test_a_damaged_file_and_that_of_another_cluster_are_ignored(
     assert not other.api.events.observations
 
 
-async def test_a_follower_gets_lines_and_the_end_when_the_server_stops(tmp_path: Path) -> None:
+async def test_a_stream_delivers_json_lines_and_ends_when_the_server_stops(tmp_path: Path) -> None:
     async with serving(tmp_path / "admin.sock") as cluster:
         connector = aiohttp.UnixConnector(str(cluster.socket))
         session = aiohttp.ClientSession("http://localhost", connector=connector)
         response = await session.get("/v1/events?follow=1")
         assert response.content_type == "application/jsonl"
-        await eventually(lambda: cluster.api.events.followers.total() == 1)
+        await eventually(lambda: cluster.api.events.open_streams.total() == 1)
         await cluster.apply(state_machine.enrol("a1", 1, "10.66.1.0/24"))
         lines: list[dict[str, str]] = []
         while not any(line.get("event") == "enrolled" for line in lines):
@@ -129,31 +131,33 @@ async def test_a_follower_gets_lines_and_the_end_when_the_server_stops(tmp_path:
     async with asyncio.timeout(TIMEOUT_S), session:
         await response.content.read()
         response.close()
-    assert cluster.api.events.followers.total() == 0
+    assert cluster.api.events.open_streams.total() == 0
 
 
-async def test_restored_rows_are_no_events(cluster: Cluster, tmp_path: Path) -> None:
-    pieces = [piece async for piece in cluster.api.backups.take_backup(state_machine.ORIGIN)]
+async def test_a_restore_is_one_event_and_invalidates_old_event_ids(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    chunks = [chunk async for chunk in cluster.api.backups.take_backup(state_machine.ORIGIN)]
 
-    async def body() -> Pieces:
+    async def body() -> Chunks:
         yield json.dumps({"digest": "d" * 64}).encode() + b"\n"
-        for piece in pieces:
-            yield piece
+        for chunk in chunks:
+            yield chunk
 
     async with serving(tmp_path / "other.sock") as other:
         position = other.api.events.recent()[0]["id"]
         await other.api.backups.restore(body(), state_machine.ORIGIN)
-        told = [event for event, _, _ in events_of(other) if event != "leader elected"]
-        assert told == ["cluster created", "restored"]
+        kinds = [event for event, _, _ in events_of(other) if event != "leader elected"]
+        assert kinds == ["cluster created", "restored"]
         for earlier in (position, cluster.api.events.recent()[0]["id"]):
             with pytest.raises(GoneError):
                 await anext(other.api.events.stream_events(READER, last_event_id=earlier))
 
 
-async def test_servers_lost_and_found_are_reported(cluster: Cluster) -> None:
+async def test_a_server_becoming_unreachable_or_reachable_causes_an_event(cluster: Cluster) -> None:
     await eventually(
         lambda: ("leader elected", "ms1", "") in events_of(cluster)
-    )  # it was looked at
+    )  # The first poll of the servers' status has run.
     cluster.log.lose("ms3")
     await eventually(lambda: events_of(cluster)[-1] == ("unreachable", "ms3", ""))
     cluster.log.hear("ms3", 1)

@@ -1,4 +1,4 @@
-"""The admin process decides each command before the log sees it, and the log checks it again."""
+"""The admin process validates each command before proposing it, and the log checks it again."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -66,7 +66,7 @@ async def test_a_request_that_changes_nothing_does_not_enter_the_log(opened: Ope
     assert opened.cluster.log.index == before + 1
 
 
-async def test_a_copy_that_lags_decides_nothing(
+async def test_a_lagging_server_catches_up_before_it_validates_a_command(
     opened: Opened, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster = opened.cluster
@@ -81,7 +81,7 @@ async def test_a_copy_that_lags_decides_nothing(
 
 
 @pytest.mark.parametrize(("taken", "entries"), [((), 3), ((3, 5), 6)])
-async def test_requests_that_find_the_same_address_each_get_one(
+async def test_concurrent_requests_are_allocated_distinct_addresses(
     opened: Opened, taken: tuple[int, ...], entries: int
 ) -> None:
     """Only in a fragmented pool does the loser of a race need another search and entry."""
@@ -96,7 +96,7 @@ async def test_requests_that_find_the_same_address_each_get_one(
     assert cluster.log.index - before == entries
 
 
-async def test_a_command_under_way_ends_with_its_token(
+async def test_a_command_in_flight_is_forbidden_once_its_token_is_revoked(
     opened: Opened, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await post(opened, "/v1/invitations")  # The first one also makes the cluster's key.
@@ -112,7 +112,9 @@ async def test_a_command_under_way_ends_with_its_token(
 
 
 @pytest.mark.parametrize("keep", [False, True])
-async def test_an_invitation_ends_with_its_token(opened: Opened, keep: bool) -> None:
+async def test_revoking_a_token_withdraws_its_invitations_unless_kept(
+    opened: Opened, keep: bool
+) -> None:
     _, invited = await post(opened, "/v1/invitations")
     await opened.cluster.api.tokens.revoke_token("tenant", ORIGIN, keep_invitations=keep)
     await issue(opened.cluster, "tenant", Role.OPERATE, TENANT)  # It has only the same name.

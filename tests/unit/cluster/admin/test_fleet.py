@@ -51,7 +51,7 @@ NAMES = ("cpe", "cpe-1", "CPE-2", "cpe-7", "cpe-007", "cpe-10", "cpe-10a", "cpe1
 TENANTS = (0, 2, 10)
 POOLS = ("10.66.0.0/28", "10.66.0.16/28")
 ACTIONS = (
-    *("enrol", "enrol", "enrol", "change", "register", "hear", "wait", "suspend", "resume"),
+    *("enrol", "enrol", "enrol", "change", "register", "presence", "wait", "suspend", "resume"),
     *("revoke", "delete", "pool", "snapshot", "step", "check"),
 )
 Step: TypeAlias = tuple[str, int, str, int, tuple[str, ...]]
@@ -123,7 +123,7 @@ class World:
         }
         if action in commands:
             self.driver.apply(commands[action])
-        elif action == "hear":
+        elif action == "presence":
             online = not self.online.get(peer.number)
             self.online[peer.number] = online
             self.driver.done(SetPresence((Presence(peer.number, online, 0),)))
@@ -195,7 +195,7 @@ def test_the_index_agrees_with_a_scan_of_the_tables(
                 world.take(step)
         await world.check(queries)
 
-    with patch.multiple(fleet, PEERS_PER_TURN=2, ENTRIES_PER_TURN=2):
+    with patch.multiple(fleet, PEERS_PER_BATCH=2, ENTRIES_PER_BATCH=2):
         asyncio.run(play())
 
 
@@ -205,17 +205,17 @@ NAME_PARTS = st.sampled_from("abc._-") | st.builds(
 
 
 @given(st.lists(st.lists(NAME_PARTS, max_size=4).map(lambda parts: "a" + "".join(parts))))
-def test_numbers_in_names_are_ordered_by_their_values(names: list[str]) -> None:
+def test_peer_names_are_sorted_in_natural_numeric_order(names: list[str]) -> None:
     def padded(name: str) -> str:
         return re.sub("[0-9]+", lambda digits: digits[0].zfill(12), name)
 
     assert sorted(names, key=lambda name: natural_order(name, 0)) == sorted(names, key=padded)
 
 
-async def test_a_peer_that_moves_away_during_a_search_is_not_shown(
+async def test_a_peer_moved_to_another_tenant_during_a_search_is_not_shown(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(fleet, "ENTRIES_PER_TURN", 1)
+    monkeypatch.setattr(fleet, "ENTRIES_PER_BATCH", 1)
     world = World()
     world.start()
     for name in ("cpe-1", "cpe-7"):
@@ -230,7 +230,7 @@ async def test_a_peer_that_moves_away_during_a_search_is_not_shown(
     assert [row["name"] for row in page.rows] == ["cpe-7"]
 
 
-async def test_a_pool_is_reported_before_it_is_empty(tmp_path: Path) -> None:
+async def test_status_and_metrics_warn_before_an_address_pool_is_exhausted(tmp_path: Path) -> None:
     cluster = await found(tmp_path / "unused.sock")
     await cluster.apply(SetTenant(7, ORIGIN, pool=(prefix("10.66.0.0/29"),), name="acme"))
     seen = []

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from support.builders.admin_cluster import serving
 from support.builders.state_machine import prefix
 from wgmap.wg.keys import PrivateKey
-from wgmap_cluster.agent_config import assignment
+from wgmap_cluster.peer_config.agent_config import assignment
 from wgmap_cluster.state.rows import HostReport
 
 ADDRESS = "10.66.1.1/32"

@@ -42,7 +42,7 @@ def cluster(state: str = "follower", **of_ms5: Any) -> ClusterFacts:
 
 
 @pytest.mark.parametrize(
-    ("seen", "text"),
+    ("facts", "text"),
     [
         (cluster(wall_s=5002, applied=89), "all 5 servers answer authoritatively"),
         (cluster("unreachable"), "ms5 is unreachable; cluster tolerates 1 more failure"),
@@ -52,26 +52,26 @@ def cluster(state: str = "follower", **of_ms5: Any) -> ClusterFacts:
         (cluster(applied=7, authoritative=False), "its data is out of date (entry 7 of 90)"),
         (cluster(fsync_s=0.2), "all 5 servers answer authoritatively"),
         (cluster(fsync_s=0.6, authoritative=False), "ms5 has a slow disk (an fsync takes 0.6 s)"),
-        (cluster(evicts_subscriptions=True), "ms5 has no room for all subscriptions"),
+        (cluster(evicts_subscriptions=True), "ms5 has a full subscription table"),
         (cluster(release="9"), "different versions"),
         (cluster()._replace(restoring=True), "a backup is being restored"),
     ],
 )
-def test_the_summary_names_the_problem(seen: ClusterFacts, text: str) -> None:
-    assert text in summarize(seen, HealthMonitor(cluster).find_problems(seen))["text"]
+def test_the_health_summary_names_the_servers_problem(facts: ClusterFacts, text: str) -> None:
+    assert text in summarize(facts, HealthMonitor(cluster).find_problems(facts))["text"]
 
 
 @pytest.mark.parametrize(
-    ("seen", "state", "text"),
+    ("facts", "state", "text"),
     [
         (cluster()._replace(servers=cluster().servers[:2]), "healthy", "answer authoritatively"),
         (cluster("unreachable"), "degraded", "cluster tolerates 3 more failures"),
         (cluster()._replace(log_problems=[Problem("one is silent", "")]), "degraded", "is silent"),
     ],
 )
-def test_on_etcd_servers_need_no_majority(seen: ClusterFacts, state: str, text: str) -> None:
-    seen = seen._replace(has_votes=False)
-    summary = summarize(seen, HealthMonitor(cluster).find_problems(seen))
+def test_on_etcd_servers_need_no_majority(facts: ClusterFacts, state: str, text: str) -> None:
+    facts = facts._replace(has_votes=False)
+    summary = summarize(facts, HealthMonitor(cluster).find_problems(facts))
     assert summary["state"] == state
     assert summary["text"].endswith(text)
 
@@ -85,29 +85,31 @@ def test_on_etcd_servers_need_no_majority(seen: ClusterFacts, state: str, text: 
         (70 * 3600, ["the last backup of ms5 is 30 hours old"]),
     ],
 )
-def test_an_overdue_backup_is_named(backup_time: int | None, warnings: list[str]) -> None:
-    seen = cluster(wall_s=100 * 3600, backup_time=backup_time)
-    assert [problem.what for problem in backup_problems(seen)] == warnings
+def test_an_overdue_backup_causes_a_warning(backup_time: int | None, warnings: list[str]) -> None:
+    facts = cluster(wall_s=100 * 3600, backup_time=backup_time)
+    assert [problem.what for problem in backup_problems(facts)] == warnings
 
 
 @pytest.mark.parametrize(("backup_time", "count"), [(5000, 1), (None, 0)])
-def test_a_new_server_without_the_backup_key_is_named(backup_time: int | None, count: int) -> None:
-    seen = cluster(backup_time=backup_time)
+def test_a_server_without_the_backup_key_causes_a_warning(
+    backup_time: int | None, count: int
+) -> None:
+    facts = cluster(backup_time=backup_time)
     encrypting = replace(HEALTHY, backup_time=5000, encrypts_backups=True)
-    seen = seen._replace(notes={**seen.notes, "ms1": None, "ms2": encrypting})
+    facts = facts._replace(notes={**facts.notes, "ms1": None, "ms2": encrypting})
     warning = "ms5 does not encrypt its backups, unlike other servers"
-    assert [problem.what for problem in backup_problems(seen)] == [warning] * count
+    assert [problem.what for problem in backup_problems(facts)] == [warning] * count
 
 
-def test_without_etcd_no_server_is_blamed() -> None:
+def test_an_etcd_outage_is_reported_instead_of_unreachable_servers() -> None:
     cause = Problem("etcd does not answer", "start it")
-    seen = cluster("unreachable")._replace(leader=None, has_votes=False, log_problems=[cause])
-    [problem] = HealthMonitor(cluster).find_problems(seen)
+    facts = cluster("unreachable")._replace(leader=None, has_votes=False, log_problems=[cause])
+    [problem] = HealthMonitor(cluster).find_problems(facts)
     assert problem["what"].startswith("etcd does not answer; no changes are possible")
     assert problem["fix"] == "start it"
 
 
-def test_the_last_note_of_a_lost_server_counts_for_its_disk_but_not_its_clock() -> None:
+def test_an_unreachable_servers_last_status_reports_a_full_disk_but_no_clock_skew() -> None:
     problems = HealthMonitor(cluster).find_problems(cluster("unreachable", free_bytes=0, wall_s=0))
     assert [problem["what"] for problem in problems] == [
         "ms5 is unreachable",
@@ -115,7 +117,7 @@ def test_the_last_note_of_a_lost_server_counts_for_its_disk_but_not_its_clock() 
     ]
 
 
-def test_a_problem_ages_until_it_is_solved() -> None:
+def test_a_problems_age_grows_and_resets_once_it_clears() -> None:
     health = HealthMonitor(cluster)
     health.find_problems(cluster(free_bytes=9 << 20))
     assert health.find_problems(cluster(free_bytes=0))[0]["since_s"] > 0
@@ -138,7 +140,7 @@ def test_a_refused_server_is_reported_with_the_cause(cause: Cause, what: str, fi
     assert fix in problem["fix"]
 
 
-def test_a_wiped_server_names_its_disk_once_and_before_the_missing_leader() -> None:
+def test_a_wiped_server_reports_its_refusal_once_and_before_the_missing_leader() -> None:
     refusals = dict.fromkeys(("ms2", "ms3"), Refusal(Cause.WIPED, "ms1"))
     facts = cluster()._replace(leader=None, refusals=refusals)
     wiped, no_leader = HealthMonitor(cluster).find_problems(facts)
@@ -146,13 +148,15 @@ def test_a_wiped_server_names_its_disk_once_and_before_the_missing_leader() -> N
     assert no_leader["what"].startswith("no leader")
 
 
-def test_a_removed_server_reports_nothing_else() -> None:
+def test_a_removed_server_reports_only_its_removal() -> None:
     facts = cluster("unreachable")._replace(leader=None, removed="ms1")
     (problem,) = HealthMonitor(cluster).find_problems(facts)
     assert problem["what"].startswith("ms1 was removed")
 
 
-def test_shared_capacities_are_named_before_they_are_full(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_status_warns_before_invitation_keys_or_wireguard_go_peers_run_out(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(invitations, "MAX_KEYS", 5)
     monkeypatch.setattr(userspace, "MAX_PEERS", 6)
     facts = cluster(is_userspace=True)

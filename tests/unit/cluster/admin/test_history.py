@@ -16,31 +16,31 @@ from wgmap_cluster.stream.notes import ClusterTime
 
 
 @pytest.fixture(autouse=True)
-def _five_seconds_between_looks(monkeypatch: pytest.MonkeyPatch) -> None:
+def _five_seconds_between_samples(monkeypatch: pytest.MonkeyPatch) -> None:
     times = count(10.0, 5.0)
     monkeypatch.setattr("wgmap_cluster.admin.api.history.now", lambda: next(times))
 
 
-class Counting:
+class FakeCounters:
     """A server whose counters the test sets."""
 
     def __init__(self) -> None:
-        self.took = Histogram((0.01, 0.02, 0.05))
+        self.latency = Histogram((0.01, 0.02, 0.05))
         self.values: dict[str, int] = {}
 
     def __call__(self) -> CountersView:
         return no_counters() | {
             "responders": [dict(self.values)],
-            "histograms": {"peer_notification": self.took.snapshot()},
+            "histograms": {"peer_notification": self.latency.snapshot()},
         }
 
 
-def test_peer_notifications_are_those_since_the_last_sample() -> None:
-    counting = Counting()
-    history = History(counting, ClusterTime(MemoryLog(Machine())))
+def test_notification_rates_and_latencies_cover_only_the_last_interval() -> None:
+    counters = FakeCounters()
+    history = History(counters, ClusterTime(MemoryLog(Machine())))
     for seconds in (0.004, 0.015, 0.016, 0.04):
-        counting.took.observe(seconds)
-    counting.values["peer_notification.timed_out"] = 3
+        counters.latency.observe(seconds)
+    counters.values["peer_notification.timed_out"] = 3
     history.take_sample()
     history.take_sample()
     first, second = history.list_samples()
@@ -52,17 +52,17 @@ def test_peer_notifications_are_those_since_the_last_sample() -> None:
     assert (second["peer_notification_p50_s"], second["peer_notifications_per_s"]) == (None, 0.0)
 
 
-def test_a_responder_that_was_restarted_counts_from_nothing() -> None:
-    counting = Counting()
-    history = History(counting, ClusterTime(MemoryLog(Machine())))
-    counting.values = {"lookup.received": 1000}
+def test_a_counter_reset_by_a_responder_restart_gives_no_negative_rate() -> None:
+    counters = FakeCounters()
+    history = History(counters, ClusterTime(MemoryLog(Machine())))
+    counters.values = {"lookup.received": 1000}
     history.take_sample()
-    counting.values = {"lookup.received": 10}
+    counters.values = {"lookup.received": 10}
     history.take_sample()
     assert [sample["lookups_per_s"] for sample in history.list_samples()] == [200.0, 2.0]
 
 
-def test_a_responder_is_not_counted_again_with_each_replica() -> None:
+def test_a_replica_restart_does_not_count_the_responders_totals_twice() -> None:
     """A new replica knows nothing about the responder until its first report, a second later."""
     replica = Replica(Path("none"))
     history = History(replica.counters, ClusterTime(MemoryLog(Machine())))
@@ -78,15 +78,15 @@ def test_a_responder_is_not_counted_again_with_each_replica() -> None:
     assert rates == [200.0, 0.0, 0.0, 0.0, 0.0, 0.0, 2.0, 0.0]
 
 
-def test_it_keeps_an_hour() -> None:
-    history = History(Counting(), ClusterTime(MemoryLog(Machine())))
+def test_only_the_samples_of_the_last_hour_are_kept() -> None:
+    history = History(FakeCounters(), ClusterTime(MemoryLog(Machine())))
     for _ in range(MAX_SAMPLES + 1):
         history.take_sample()
     assert len(history.list_samples()) == MAX_SAMPLES
 
 
-def test_only_what_came_since_is_reported() -> None:
-    history = History(Counting(), ClusterTime(MemoryLog(Machine())))
+def test_only_samples_after_the_given_number_are_listed() -> None:
+    history = History(FakeCounters(), ClusterTime(MemoryLog(Machine())))
     assert history.list_samples(7) == []
     for _ in range(3):
         history.take_sample()
@@ -94,4 +94,4 @@ def test_only_what_came_since_is_reported() -> None:
     assert numbers == [15_000, 20_000, 25_000]
     assert [sample["number"] for sample in history.list_samples(15_000)] == numbers[1:]
     assert history.list_samples(25_000) == []
-    assert history.list_samples(25_001) == history.list_samples(), "the host was booted"
+    assert history.list_samples(25_001) == history.list_samples(), "the host has rebooted"

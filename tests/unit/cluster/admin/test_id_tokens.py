@@ -29,10 +29,10 @@ from support.processes.supervisor import Server
 from support.waiting import eventually
 from wgmap.cli.api_client import Client, url_targets
 from wgmap.errors import WgmapError
-from wgmap_cluster import acceptor
 from wgmap_cluster.admin.http import auth
 from wgmap_cluster.admin.oidc import discovery, id_tokens, provider
 from wgmap_cluster.config import OidcRole
+from wgmap_cluster.listeners import acceptor
 from wgmap_cluster.state.commands import DeleteTenant, PersonId, RefusedError, SuspendTenant
 from wgmap_cluster.state.rules import decide
 from wgmap_cluster.supervisor.supervisor import reload
@@ -43,7 +43,7 @@ NEVER = 1e-6  # a rate at which no bucket refills during a test
 
 
 class Issuer:
-    """Serves both of a provider's documents as one."""
+    """An OIDC provider that serves its discovery document and its JWKS as one JSON object."""
 
     def __init__(self) -> None:
         self.url = ""
@@ -116,7 +116,9 @@ async def status_of(opened: Opened, token: str) -> int:
     return (await opened.ask("GET", "/v1/whoami", token))[0]
 
 
-async def test_the_first_matching_entry_gives_the_rights(opened: Opened, issuer: Issuer) -> None:
+async def test_the_first_matching_role_entry_sets_role_and_tenant(
+    opened: Opened, issuer: Issuer
+) -> None:
     for token, role, tenant in (
         (issuer.token(groups=["acme-support", "network-admins"]), "admin", None),
         (issuer.token(groups="acme-support"), "operate", "acme"),
@@ -128,7 +130,7 @@ async def test_the_first_matching_entry_gives_the_rights(opened: Opened, issuer:
         assert status == (200 if role == "admin" else 403)
 
 
-async def test_each_wrong_token_is_refused_with_its_reason(opened: Opened, issuer: Issuer) -> None:
+async def test_each_invalid_token_gets_401_with_its_reason(opened: Opened, issuer: Issuer) -> None:
     good = issuer.token()
     for token, reason in (
         (issuer.token(iss=issuer.url[:-1]), "another issuer"),
@@ -180,7 +182,7 @@ async def test_a_token_of_16_kb_is_accepted_with_a_long_body(
                 assert response.status == 200, await response.text()
 
 
-async def test_a_groups_overage_is_named_and_no_later_entry_counts(
+async def test_a_groups_overage_gets_401_and_matches_no_later_role_entry(
     opened: Opened, issuer: Issuer
 ) -> None:
     token = issuer.token(groups=None, _claim_names={"groups": "src1"}, email="auditor@example.net")
@@ -191,7 +193,7 @@ async def test_a_groups_overage_is_named_and_no_later_entry_counts(
 
 
 @pytest.mark.slow
-async def test_a_flood_causes_one_fetch_and_shuts_nobody_out(
+async def test_a_flood_of_unknown_key_ids_causes_one_jwks_fetch_and_locks_nobody_out(
     opened: Opened, issuer: Issuer
 ) -> None:
     flood = (issuer.token(header={"kid": str(number)}) for number in range(50))
@@ -201,7 +203,7 @@ async def test_a_flood_causes_one_fetch_and_shuts_nobody_out(
     assert await status_of(opened, issuer.token()) == 200
 
 
-async def test_a_connection_gets_one_forgery_checked(
+async def test_only_one_forged_token_is_verified_per_connection(
     opened: Opened, issuer: Issuer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     verify = Mock(wraps=id_tokens.verify)
@@ -219,13 +221,15 @@ async def test_a_connection_gets_one_forgery_checked(
     assert verify.call_count == 1
 
 
-async def test_a_new_key_counts_at_once_and_ends_the_old(opened: Opened, issuer: Issuer) -> None:
+async def test_a_key_rotation_at_the_provider_takes_effect_at_once(
+    opened: Opened, issuer: Issuer
+) -> None:
     issuer.key = "second"
     assert await status_of(opened, issuer.token("second")) == 200
     assert await status_of(opened, issuer.token("first")) == 401
 
 
-async def test_tokens_and_the_socket_work_while_the_provider_is_down(
+async def test_api_tokens_and_the_unix_socket_work_while_the_provider_is_down(
     opened: Opened, issuer: Issuer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     issuer.is_down = True
@@ -238,7 +242,7 @@ async def test_tokens_and_the_socket_work_while_the_provider_is_down(
     assert len(opened.cluster.machine.state.invitations) == 1
 
 
-async def test_a_stream_ends_with_its_token(
+async def test_an_event_stream_ends_when_its_id_token_expires(
     opened: Opened, issuer: Issuer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with (
@@ -251,13 +255,15 @@ async def test_a_stream_ends_with_its_token(
             await asyncio.wait_for(stream.read(), 60)
 
 
-async def test_a_person_shares_the_fate_of_the_tenant(opened: Opened, issuer: Issuer) -> None:
+async def test_a_user_is_refused_once_the_tenant_is_suspended_or_deleted(
+    opened: Opened, issuer: Issuer
+) -> None:
     cluster = opened.cluster
     token = issuer.token(groups=["acme-support"], email="auditor@example.net")
     person = PersonId("ada", ACME, cluster.machine.state.tenants[ACME].first_audit)
     enrolment = state_machine.enrol("a1", 1, "10.66.1.1/32", tenant=ACME)
-    under_way = replace(enrolment, origin=replace(ORIGIN, person=person))
-    assert decide(cluster.machine.state, under_way).rows
+    in_flight = replace(enrolment, origin=replace(ORIGIN, person=person))
+    assert decide(cluster.machine.state, in_flight).rows
 
     await cluster.apply(SuspendTenant(ACME, suspended=True, origin=ORIGIN))
     status, problem = await opened.ask("POST", "/v1/invitations", token, json={})
@@ -268,10 +274,10 @@ async def test_a_person_shares_the_fate_of_the_tenant(opened: Opened, issuer: Is
     await cluster.set_tenant(ACME, name="successor")
     assert await status_of(opened, token) == 401  # The later entry for this email does not count.
     with pytest.raises(RefusedError, match="revoked"):
-        decide(cluster.machine.state, under_way)
+        decide(cluster.machine.state, in_flight)
 
 
-async def test_an_entry_opens_no_later_tenant_of_the_same_name(
+async def test_a_role_entry_grants_no_access_to_a_tenant_recreated_with_the_same_name(
     opened: Opened, issuer: Issuer
 ) -> None:
     token = issuer.token(groups=["acme-support"])
@@ -284,12 +290,12 @@ async def test_an_entry_opens_no_later_tenant_of_the_same_name(
 
 
 @pytest.mark.parametrize("half", [{"tenant": "acme"}, {"instance_id": ACME}])
-def test_an_entry_with_only_a_name_or_only_an_instance_id_is_refused(half: dict[str, Any]) -> None:
+def test_a_role_entry_needs_both_tenant_name_and_instance_id(half: dict[str, Any]) -> None:
     with pytest.raises(ValueError, match="go together"):
         OidcRole.model_validate({"value": "acme-support", "role": "read"} | half)
 
 
-async def test_invitations_outlive_a_sign_in_and_end_by_person(
+async def test_invitations_outlive_the_id_token_and_can_be_withdrawn_per_user(
     opened: Opened, issuer: Issuer
 ) -> None:
     ada = issuer.token()
@@ -315,7 +321,9 @@ async def test_invitations_outlive_a_sign_in_and_end_by_person(
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("opened")
-async def test_a_real_server_takes_the_section_at_a_reload(issuer: Issuer, tmp_path: Path) -> None:
+async def test_a_real_server_enables_oidc_at_a_config_reload(
+    issuer: Issuer, tmp_path: Path
+) -> None:
     folder = tmp_path / "s"
     folder.mkdir()
     files = tls.make(folder)
@@ -357,12 +365,12 @@ def test_an_unsafe_discovery_document_is_refused(change: dict[str, object]) -> N
         discovery.parse(good | change, "https://a")
 
 
-def test_only_public_signing_keys_are_taken() -> None:
+def test_jwks_keys_that_are_not_public_signing_keys_are_ignored() -> None:
     good = ECAlgorithm.to_jwk(KEYS["first"].public_key(), as_dict=True)
-    unfit = [{"kty": "oct", "k": "AAAA"}, good | {"use": "enc"}, good | {"alg": "none"}, {}]
-    assert id_tokens.parse_keys({"keys": unfit}) == {}
+    unusable = [{"kty": "oct", "k": "AAAA"}, good | {"use": "enc"}, good | {"alg": "none"}, {}]
+    assert id_tokens.parse_keys({"keys": unusable}) == {}
 
 
-def test_the_guides_variable_for_ansible_is_its_section() -> None:
+def test_the_guides_ansible_variable_matches_its_toml_section() -> None:
     variable = yaml.safe_load(guide_block("yaml"))["map_server_oidc"]
     assert {"admin": {"oidc": variable}} == tomllib.loads(guide_block("toml"))

@@ -51,42 +51,42 @@ def path(route: Route) -> str:
     return re.sub(r"\{(\w+)\}", lambda at: "1" if at[1] == "tenant" else "a1", route.path)
 
 
-async def refused(
+async def assert_refused(
     cluster: Cluster, http: aiohttp.ClientSession, method: str, where: str, body: bytes | None
 ) -> None:
     before = cluster.machine.copies()
     async with http.request(method, where, data=body) as response:
-        told = f"{method} {where} {body!r:.40}: {response.status}"
-        assert 400 <= response.status < 500, told
-        assert response.content_type == "application/problem+json", told
-        assert (await response.json())["detail"], told
-    assert cluster.machine.copies() == before, told
+        context = f"{method} {where} {body!r:.40}: {response.status}"
+        assert 400 <= response.status < 500, context
+        assert response.content_type == "application/problem+json", context
+        assert (await response.json())["detail"], context
+    assert cluster.machine.copies() == before, context
 
 
 @pytest.mark.parametrize("body", BODIES.values(), ids=BODIES)
-async def test_every_body_that_makes_no_sense(
+async def test_an_invalid_body_gets_4xx_on_every_route_and_changes_nothing(
     cluster: Cluster, http: aiohttp.ClientSession, body: bytes
 ) -> None:
     routes = cluster.api.routes()
-    wanting = [route for route in routes if route.hints.keys() & {"body", "pieces"}]
-    assert len(wanting) >= 6
-    for route in wanting:
+    with_body = [route for route in routes if route.hints.keys() & {"body", "chunks"}]
+    assert len(with_body) >= 6
+    for route in with_body:
         # A restore is a line of JSON, and then the backup.
-        data = body.replace(b"\n", b"") + b"\n" if "pieces" in route.hints else body
-        await refused(cluster, http, route.method, path(route), data)
+        data = body.replace(b"\n", b"") + b"\n" if "chunks" in route.hints else body
+        await assert_refused(cluster, http, route.method, path(route), data)
 
 
 @pytest.mark.parametrize("query", WRONG_VALUES)
-async def test_every_query_that_makes_no_sense(
+async def test_an_invalid_query_gets_4xx_on_every_get_route(
     cluster: Cluster, http: aiohttp.ClientSession, query: str
 ) -> None:
     for route in cluster.api.routes():
         if route.method == "GET" and route.path != "/v1/openapi.json":
-            await refused(cluster, http, "GET", f"{path(route)}?{query}", None)
+            await assert_refused(cluster, http, "GET", f"{path(route)}?{query}", None)
 
 
 @pytest.mark.slow
-async def test_a_bug_tells_its_cause_only_to_the_journal_and_cannot_flood_it(
+async def test_an_internal_error_hides_its_cause_from_the_client_and_is_logged_rate_limited(
     http: aiohttp.ClientSession, caplog: pytest.LogCaptureFixture
 ) -> None:
     _, burst = LOGGED_LINES

@@ -15,7 +15,7 @@ from support.builders.admin_cluster import Cluster, serving
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin.api import audit
 from wgmap_cluster.admin.api.paging import Page
-from wgmap_cluster.admin.fleet import ENTRIES_PER_TURN
+from wgmap_cluster.admin.fleet import ENTRIES_PER_BATCH
 from wgmap_cluster.state.commands import Revoke
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import Mapping, Peer, Presence
@@ -56,7 +56,7 @@ async def names(cluster: Cluster, query: str) -> list[str]:
     return [row["name"].removeprefix("cpe-") for row in rows]
 
 
-async def test_pages_together_are_the_whole(cluster: Cluster) -> None:
+async def test_following_the_next_links_lists_every_peer_once(cluster: Cluster) -> None:
     whole, _ = await get(cluster, "/v1/peers")
     path = "/v1/peers?limit=3"
     pages = []
@@ -87,23 +87,25 @@ async def test_pages_together_are_the_whole(cluster: Cluster) -> None:
         ("tenant=default&search=cpe&after=cpe-5", "67"),
     ],
 )
-async def test_search(cluster: Cluster, query: str, found: str) -> None:
+async def test_search_and_filters_return_only_matching_peers(
+    cluster: Cluster, query: str, found: str
+) -> None:
     assert "".join(await names(cluster, query)) == found
 
 
-async def test_search_by_key_and_control_address(cluster: Cluster) -> None:
+async def test_a_peer_is_found_by_its_key_or_control_address(cluster: Cluster) -> None:
     view = cluster.api.peers.show_peer("cpe-6")
     key = str(PublicKey(state_machine.key(6))).replace("+", "%2B")
     assert await names(cluster, f"search={key}") == ["6"]
     assert await names(cluster, f"search={view['control_address']}") == ["6"]
 
 
-async def test_mappings(cluster: Cluster) -> None:
+async def test_mappings_can_be_paginated_searched_and_fetched_by_prefix(cluster: Cluster) -> None:
     rows, response = await get(cluster, "/v1/mappings?limit=2")
     assert [row["prefix"] for row in rows] == ["10.66.2.0/24", "10.66.3.0/24"]
     assert response.headers["Total-Count"] == "3"
-    rest, _ = await get(cluster, next_of(response))
-    assert [(row["prefix"], row["peer"]) for row in rest] == [("fd66::2/128", "cpe-2")]
+    second_page, _ = await get(cluster, next_of(response))
+    assert [(row["prefix"], row["peer"]) for row in second_page] == [("fd66::2/128", "cpe-2")]
     for search, count in (("cpe-2", 2), ("10.66.3.7", 1), ("192.0.2.11", 3), ("192.0.2.12", 0)):
         assert len((await get(cluster, f"/v1/mappings?search={search}"))[0]) == count
     single, response = await get(cluster, "/v1/mappings/default/10.66.3.0/24")
@@ -138,7 +140,7 @@ async def test_bad_queries_are_rejected_with_a_reason(cluster: Cluster, query: s
 
 
 @pytest.mark.slow
-async def test_a_walk_over_many_rows_lets_others_work(cluster: Cluster) -> None:
+async def test_a_scan_of_a_large_table_yields_to_other_tasks(cluster: Cluster) -> None:
     """Other tasks wait for at most one batch of rows, however large the table is."""
     state = cluster.machine.state
     for number in range(MANY):
@@ -147,30 +149,30 @@ async def test_a_walk_over_many_rows_lets_others_work(cluster: Cluster) -> None:
         state.put(Mapping(0, bytes((32,)) + address, 100, b"", (), 60, 1))
     cluster.machine.changes.restart(cluster.machine.index + 1)  # These rows bypassed the log.
     await cluster.api.fleet.settle()
-    beats = 0
+    ticks = 0
 
-    async def beat() -> None:
-        nonlocal beats
+    async def tick() -> None:
+        nonlocal ticks
         while True:
             await asyncio.sleep(0)
-            beats += 1
+            ticks += 1
 
-    task = asyncio.create_task(beat())
+    task = asyncio.create_task(tick())
     try:
         peers = await cluster.api.peers.list_peers(search="x19999")
-        beats_for_peers = beats
+        ticks_for_peers = ticks
         mappings = await cluster.api.mappings.list_mappings("0.0.78.31")
     finally:
         task.cancel()
     assert isinstance(peers, Page)
     assert isinstance(mappings, Page)
     assert (peers.total, mappings.total) == (1, 1)
-    assert beats_for_peers >= MANY / ENTRIES_PER_TURN
-    assert beats - beats_for_peers > MANY / 1000
+    assert ticks_for_peers >= MANY / ENTRIES_PER_BATCH
+    assert ticks - ticks_for_peers > MANY / 1000
 
 
-async def test_long_lists_are_made_while_they_are_sent(cluster: Cluster) -> None:
-    """Other tasks must run meanwhile, because each customer may have its own virtual network."""
+async def test_long_lists_are_generated_lazily(cluster: Cluster) -> None:
+    """Other tasks must run meanwhile, because each customer may have its own tenant."""
     assert next(iter((await cluster.api.tenants.list_tenants()).rows))["name"] == "default"
     mappings = await cluster.api.mappings.list_mappings(limit=0)
     assert isinstance(mappings, Iterator)
@@ -190,15 +192,15 @@ async def test_contacts_list_the_notifications(cluster: Cluster) -> None:
     assert (status, view["servers"], view["unreachable_servers"]) == (200, ["ms1"], ["ms2", "ms3"])
     pairs = [(contact["peer"], contact["notified_about"]) for contact in view["contacts"]]
     assert pairs == [("cpe-3", "cpe-2"), ("cpe-2", "cpe-1"), ("cpe-1", "cpe-2")]
-    (told,) = view["contacts"][1]["notifications"]
-    assert (told["server"], told["state"]) == ("ms1", "pending")
-    assert told["age_s"] >= 5
+    (notification,) = view["contacts"][1]["notifications"]
+    assert (notification["server"], notification["state"]) == ("ms1", "pending")
+    assert notification["age_s"] >= 5
     for query, count in (("?limit=1", 1), ("?peer=cpe-1", 2), ("?peer=cpe-2&other=cpe-3", 1)):
         assert len((await contacts(cluster, query))[0]["contacts"]) == count
 
 
 @pytest.mark.parametrize("query", ["?other=cpe-1", "?limit=501", "?limit=x", f"?peer={'n' * 64}"])
-async def test_requests_about_contacts_that_are_refused(cluster: Cluster, query: str) -> None:
+async def test_an_invalid_contacts_query_gets_400(cluster: Cluster, query: str) -> None:
     assert (await contacts(cluster, query))[1] == 400
 
 
@@ -219,8 +221,8 @@ async def test_the_whole_audit_trail_is_searched_in_bounded_steps(
     found = await pages(cluster, f"{path}CPE+enrol&limit=3", "subject")
     assert found == [["cpe-7", "cpe-6", "cpe-5"], ["cpe-4", "cpe-3", "cpe-2"], ["cpe-1"]]
     assert await pages(cluster, f"{path}cpe&without=enrol", "action") == [["revoke"]]
-    monkeypatch.setattr(audit, "ROWS_PER_TURN", 2)
-    monkeypatch.setattr(audit, "MAX_SEARCH_TURNS", 2)
+    monkeypatch.setattr(audit, "ROWS_PER_BATCH", 2)
+    monkeypatch.setattr(audit, "MAX_SEARCH_BATCHES", 2)
     found = await pages(cluster, f"{path}cpe-1", "subject")
     assert found[0] == []
     assert [page for page in found if page] == [["cpe-1"]]
@@ -234,7 +236,7 @@ async def test_tenants_are_ordered_and_paged(cluster: Cluster) -> None:
     state.put(Presence(state.names[11]["till"], online=False, seen_s=1))
     path = "/v1/tenants?search=shop&limit=2"
     assert await pages(cluster, path, "name") == [["shop-9", "shop-10"], ["shop-11"]]
-    for order in ("peers", "offline", "pool_free"):
+    for order in ("peers", "offline", "offline_peers", "pool_free"):
         found = await pages(cluster, f"{path}&order={order}", "name")
         assert found == [["shop-11", "shop-9"], ["shop-10"]], order
     assert await pages(cluster, f"{path}&state=suspended", "name") == [[]]

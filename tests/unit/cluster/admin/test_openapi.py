@@ -41,7 +41,7 @@ async def routes(tmp_path: Path) -> list[Route]:
     return cluster.api.routes()
 
 
-async def test_what_is_served_is_described_and_the_other_way_round(tmp_path: Path) -> None:
+async def test_the_document_describes_exactly_the_served_routes(tmp_path: Path) -> None:
     api = (await found(tmp_path / "admin.sock")).api
     routes = api.routes()
     served = {
@@ -63,7 +63,7 @@ async def _nothing(_request: web.Request) -> web.Response:
     return web.Response()
 
 
-async def test_every_reference_leads_somewhere(routes: list[Route]) -> None:
+async def test_every_schema_reference_resolves(routes: list[Route]) -> None:
     document = openapi.document(routes)
     text = str(document)
     named = set(re.findall(r"#/components/schemas/(\w+)", text))
@@ -75,7 +75,7 @@ async def test_every_reference_leads_somewhere(routes: list[Route]) -> None:
             assert operation["x-role"] in {"read", "operate", "admin", "gateway"}
 
 
-async def test_changes_want_more_than_reading(routes: list[Route]) -> None:
+async def test_write_routes_and_backups_need_more_than_the_read_role(routes: list[Route]) -> None:
     for route in routes:
         if route.method != "GET":
             assert route.role is not Role.READ, route.path
@@ -151,7 +151,7 @@ async def test_real_responses_have_the_described_headers_and_bodies(checker: Che
     assert checker.seen_headers == set(checker.document["components"]["headers"])
 
 
-async def test_streamed_events_fit_the_described_event(checker: Checker) -> None:
+async def test_streamed_events_match_the_event_schema(checker: Checker) -> None:
     success = checker.document["paths"]["/v1/events"]["get"]["responses"]["200"]
     schema = success["content"]["application/jsonl"]["schema"]["items"]
     opened = checker.opened

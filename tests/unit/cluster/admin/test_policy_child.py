@@ -1,4 +1,4 @@
-"""Policies are evaluated in children that end at their limits, at the cost of their tenants."""
+"""Policies are evaluated in resource-limited child processes, charged to their tenants."""
 
 import asyncio
 import sys
@@ -24,7 +24,7 @@ from wgmap_cluster.state.rows import Role
 COSTLY = Parse("".join(f"k{line}{'.a' * 990}=1\n" for line in range(64)), TENANT_LIMITS)
 
 
-async def test_the_line_of_an_error_is_found_within_the_allowance() -> None:
+async def test_the_line_of_an_error_in_a_long_policy_is_found_within_the_resource_limits() -> None:
     text = "\n" * 130_000 + '# x\n[rules.""]\n'
     answer = await run_child(Parse(text, TENANT_LIMITS), TENANT_ALLOWANCE)
     assert "(line 130002)" in answer.error
@@ -32,13 +32,13 @@ async def test_the_line_of_an_error_is_found_within_the_allowance() -> None:
 
 
 @pytest.mark.parametrize("allowance", [Allowance(0.01, 1 << 30), Allowance(600.0, 40 << 20)])
-async def test_a_child_ends_at_each_limit(allowance: Allowance) -> None:
+async def test_a_child_process_is_ended_at_its_cpu_or_memory_limit(allowance: Allowance) -> None:
     with pytest.raises(ConfigError, match="the policy takes more than"):
         await run_child(COSTLY, allowance)
 
 
 @pytest.mark.parametrize("sent", [5, None], ids=["within the job", "after the job"])
-def test_a_child_whose_parent_is_killed_ends_silently(sent: int | None) -> None:
+def test_a_child_process_whose_parent_is_killed_exits_silently(sent: int | None) -> None:
     job = msgspec.msgpack.encode((Parse("", TENANT_LIMITS), TENANT_ALLOWANCE))
     argv = sys.executable, "-m", policy_jobs.__name__
     with Popen(argv, stdin=PIPE, stdout=PIPE, stderr=PIPE) as child:
@@ -48,7 +48,7 @@ def test_a_child_whose_parent_is_killed_ends_silently(sent: int | None) -> None:
     assert errors == b""
 
 
-async def test_tenants_alternate_and_pay_for_ended_children_and_operators_do_not_wait(
+async def test_tenant_jobs_are_fair_queued_and_charged_if_killed_and_operators_skip_the_queue(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     started = []
@@ -72,14 +72,14 @@ async def test_tenants_alternate_and_pay_for_ended_children_and_operators_do_not
     release.set()
     await tenants
     assert started == [1, 2, 1]
-    meter.charge.assert_called_with(1, TENANT_ALLOWANCE.processor_s)
+    meter.charge.assert_called_with(1, TENANT_ALLOWANCE.cpu_time_s)
 
 
 @pytest.mark.parametrize(
     ("method", "path", "jobs"),
     [("PUT", "", 1), ("POST", "/diff", 2), ("GET", "/why?source=a1&destination=a2", 1)],
 )
-async def test_a_tenant_pays_for_the_children_of_each_route(
+async def test_a_tenant_is_charged_the_cpu_time_of_its_child_processes_on_each_route(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, method: str, path: str, jobs: int
 ) -> None:
     async def one_pair(*_: object) -> AsyncIterator[tuple[int, int]]:

@@ -82,7 +82,7 @@ async def test_diagnostic_and_refused_requests_cause_no_barrier(opened: Opened) 
     assert opened.cluster.log.barriers == 0
 
 
-async def test_wrong_tokens_cause_no_barrier_beyond_the_limit_of_their_source(
+async def test_invalid_tokens_cause_no_barrier_once_their_source_is_rate_limited(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(auth, "FAILURES", (1e-6, 2))
@@ -91,7 +91,7 @@ async def test_wrong_tokens_cause_no_barrier_beyond_the_limit_of_their_source(
     assert (statuses, opened.cluster.log.barriers) == ([401, 401, 429, 429], 2)
 
 
-async def test_without_a_quorum_only_the_first_read_waits_and_no_change_trusts_the_state(
+async def test_without_a_quorum_only_the_first_read_waits_and_changes_fail(
     opened: Opened,
 ) -> None:
     cluster = opened.cluster

@@ -18,7 +18,7 @@ from support.builders.admin_cluster import Cluster, found, serving
 from wgmap.errors import ConfigError, ConflictError
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin.api.route import MAX_BODY_BYTES
-from wgmap_cluster.admin.http.routing import ROWS_PER_PIECE
+from wgmap_cluster.admin.http.routing import ROWS_PER_CHUNK
 from wgmap_cluster.admin.http.server import AdminServer
 from wgmap_cluster.log.interface import LogError
 from wgmap_cluster.state.commands import Enrol
@@ -50,7 +50,7 @@ async def check_problem(response: aiohttp.ClientResponse, status: int, detail: s
     assert detail in body["detail"]
 
 
-async def test_peer_from_enrolment_to_revocation(http: aiohttp.ClientSession) -> None:
+async def test_a_peer_can_be_enrolled_listed_and_revoked(http: aiohttp.ClientSession) -> None:
     async with http.post("/v1/peers", json=A1) as response:
         assert response.status == 201
         added = await response.json()
@@ -65,7 +65,7 @@ async def test_peer_from_enrolment_to_revocation(http: aiohttp.ClientSession) ->
         assert (await response.json())["revoked"]
 
 
-async def test_a_log_that_stops_is_reported_and_not_logged_again(
+async def test_a_failed_log_write_gets_503_without_a_traceback(
     cluster: Cluster,
     http: aiohttp.ClientSession,
     monkeypatch: pytest.MonkeyPatch,
@@ -82,7 +82,7 @@ async def test_a_log_that_stops_is_reported_and_not_logged_again(
     assert "Traceback" not in caplog.text
 
 
-async def test_the_operator_is_the_owner_of_the_connection(
+async def test_the_audit_trail_names_the_unix_user_of_the_connection(
     cluster: Cluster, http: aiohttp.ClientSession
 ) -> None:
     async with http.post("/v1/peers", json=A1):
@@ -156,7 +156,7 @@ BAD_BODIES: dict[str, tuple[bytes, str]] = {
 
 
 @pytest.mark.parametrize(("body", "detail"), BAD_BODIES.values(), ids=BAD_BODIES)
-async def test_bad_body(
+async def test_an_invalid_peer_body_gets_400_that_names_the_field(
     cluster: Cluster, http: aiohttp.ClientSession, body: bytes, detail: str
 ) -> None:
     async with http.post("/v1/peers", data=body) as response:
@@ -164,7 +164,7 @@ async def test_bad_body(
     assert not cluster.machine.state.peers
 
 
-async def test_errors_of_the_state_machine(http: aiohttp.ClientSession) -> None:
+async def test_a_conflict_gets_409_and_an_unknown_peer_404(http: aiohttp.ClientSession) -> None:
     async with http.post("/v1/peers", json=A1):
         pass
     async with http.post("/v1/peers", json={**A1, "name": "a2"}) as response:
@@ -175,18 +175,20 @@ async def test_errors_of_the_state_machine(http: aiohttp.ClientSession) -> None:
         await check_problem(response, 404, "a9")
 
 
-async def test_no_quorum(cluster: Cluster, http: aiohttp.ClientSession) -> None:
+async def test_a_change_without_a_quorum_gets_503(
+    cluster: Cluster, http: aiohttp.ClientSession
+) -> None:
     cluster.log.quorum = False
     async with http.post("/v1/peers", json=A1) as response:
         await check_problem(response, 503, "no quorum")
 
 
-async def test_body_over_the_limit(http: aiohttp.ClientSession) -> None:
+async def test_a_body_over_the_size_limit_gets_413(http: aiohttp.ClientSession) -> None:
     async with http.post("/v1/peers", data=b" " * (MAX_BODY_BYTES + 1)) as response:
         await check_problem(response, 413, "")
 
 
-async def test_paths_and_methods_that_are_not_there(http: aiohttp.ClientSession) -> None:
+async def test_an_unknown_path_gets_404_and_a_wrong_method_405(http: aiohttp.ClientSession) -> None:
     async with http.get("/v2/peers") as response:
         await check_problem(response, 404, "/v2/peers")
     async with http.delete("/v1/peers") as response:
@@ -208,13 +210,17 @@ async def test_paths_and_methods_that_are_not_there(http: aiohttp.ClientSession)
         ("eid=10.0.0.1&iid=1", "iid: unknown key"),
     ],
 )
-async def test_bad_resolve(http: aiohttp.ClientSession, query: str, detail: str) -> None:
+async def test_an_invalid_resolve_query_gets_400(
+    http: aiohttp.ClientSession, query: str, detail: str
+) -> None:
     async with http.get(f"/v1/resolve?{query}") as response:
         await check_problem(response, 400, detail)
 
 
-async def test_a_long_list_arrives_whole(cluster: Cluster, http: aiohttp.ClientSession) -> None:
-    count = 2 * ROWS_PER_PIECE + 1
+async def test_a_list_of_several_chunks_arrives_complete(
+    cluster: Cluster, http: aiohttp.ClientSession
+) -> None:
+    count = 2 * ROWS_PER_CHUNK + 1
     for number in range(count):
         peer = state_machine.new(f"p{number:04}", 1, f"10.66.{number >> 8}.{number & 255}/32")
         peer = replace(peer, control_key=number.to_bytes(32))
@@ -246,7 +252,7 @@ async def test_socket_in_use_is_left_alone(cluster: Cluster, http: aiohttp.Clien
         assert response.status == 200
 
 
-async def test_other_files_are_left_alone(tmp_path: Path) -> None:
+async def test_a_regular_file_at_the_socket_path_is_not_replaced(tmp_path: Path) -> None:
     path = tmp_path / "admin.sock"
     path.write_text("precious")
     cluster = await found(path)
@@ -255,7 +261,7 @@ async def test_other_files_are_left_alone(tmp_path: Path) -> None:
     assert path.read_text() == "precious"
 
 
-async def test_socket_that_cannot_be_made(tmp_path: Path) -> None:
+async def test_an_unusable_socket_path_is_a_config_error(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     for path in (tmp_path / "file" / "admin.sock", tmp_path / ("x" * 120)):
         cluster = await found(path)
@@ -263,7 +269,7 @@ async def test_socket_that_cannot_be_made(tmp_path: Path) -> None:
             await AdminServer(cluster.api, path).start()
 
 
-async def test_stop_twice(tmp_path: Path) -> None:
+async def test_stopping_the_server_twice_is_harmless(tmp_path: Path) -> None:
     cluster = await found(tmp_path / "run" / "admin.sock")
     server = AdminServer(cluster.api, cluster.socket)
     await server.start()
@@ -272,7 +278,7 @@ async def test_stop_twice(tmp_path: Path) -> None:
     assert not cluster.socket.exists()
 
 
-async def test_client_that_hangs_up_leaves_the_server_well(
+async def test_the_server_survives_clients_that_disconnect_mid_request(
     cluster: Cluster, http: aiohttp.ClientSession
 ) -> None:
     for request in (
@@ -288,16 +294,18 @@ async def test_client_that_hangs_up_leaves_the_server_well(
         assert response.status == 200
 
 
-async def test_the_digest_tells_states_apart(cluster: Cluster, http: aiohttp.ClientSession) -> None:
-    async def asked() -> tuple[int, str]:
+async def test_the_digest_changes_only_when_the_state_does(
+    cluster: Cluster, http: aiohttp.ClientSession
+) -> None:
+    async def fetch_digest() -> tuple[int, str]:
         async with http.get("/v1/digest") as response:
             body = await response.json()
         return body["applied_index"], body["digest"]
 
-    before = await asked()
-    assert await asked() == before == (cluster.machine.index, before[1])
+    before = await fetch_digest()
+    assert await fetch_digest() == before == (cluster.machine.index, before[1])
     async with http.post("/v1/peers", json=A1):
         pass
-    after = await asked()
+    after = await fetch_digest()
     assert after[0] == before[0] + 1
     assert after[1] != before[1]

@@ -51,7 +51,9 @@ async def test_a_lost_server_is_replaced_and_the_command_can_be_repeated(cluster
         ("remove ms9", "no server named"),
     ],
 )
-async def test_a_mistake_changes_nothing(cluster: Cluster, command: str, advice: str) -> None:
+async def test_an_invalid_invite_or_remove_gives_advice_and_changes_nothing(
+    cluster: Cluster, command: str, advice: str
+) -> None:
     cluster.log.lose("ms3")
     first_key = due_rotation(cluster.machine.state, ())  # A real leader has made it by now.
     assert first_key is not None
@@ -63,7 +65,9 @@ async def test_a_mistake_changes_nothing(cluster: Cluster, command: str, advice:
     assert cluster.machine.copies() == before
 
 
-async def test_a_server_that_has_just_died_is_no_part_of_the_quorum(cluster: Cluster) -> None:
+async def test_a_removal_is_refused_if_the_remaining_quorum_needs_a_dead_server(
+    cluster: Cluster,
+) -> None:
     async def time_out(_request: bytes) -> None:
         return None
 
@@ -78,7 +82,7 @@ async def test_a_server_that_has_just_died_is_no_part_of_the_quorum(cluster: Clu
 async def test_without_a_quorum_a_replacement_points_to_the_recovery(cluster: Cluster) -> None:
     cluster.log.quorum = False
     ended = await wgmap(cluster, "server", "invite", "ms3", "--replace")
-    assert "docs/recovery.md" in ended.err
+    assert "docs/operate/recovery.md" in ended.err
 
 
 async def test_status_names_a_server_that_has_no_vote_yet(tmp_path: Path) -> None:
@@ -102,7 +106,9 @@ async def test_an_invitation_lists_voters_rather_than_servers_that_never_ran(
     assert {listed.key for listed in invitation.servers} == voters
 
 
-async def test_on_etcd_one_server_removes_the_others_and_transfers_nothing(tmp_path: Path) -> None:
+async def test_on_etcd_a_removal_needs_no_majority_and_leader_transfer_is_refused(
+    tmp_path: Path,
+) -> None:
     async with serving(tmp_path / "admin.sock", has_votes=False) as cluster:
         log = cluster.log
         keeper = MemberKeeper(cluster.machine, log, None, Proposer("ms1", log), cluster.apply, 0)

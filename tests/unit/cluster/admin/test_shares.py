@@ -1,4 +1,4 @@
-"""A tenant has a share of the admin process, however many requests and tokens it has."""
+"""A tenant has one quota in the admin process, however many requests and tokens it has."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -13,7 +13,6 @@ from support.builders.state_machine import Driver, enrol, key, set_tenant
 from support.builders.tls_api import Opened, issue, opening
 from wgmap.limits import token_bucket
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster import rate_limit
 from wgmap_cluster.admin import fleet, metering
 from wgmap_cluster.admin.api import paging
 from wgmap_cluster.admin.api.caller import Caller
@@ -21,6 +20,7 @@ from wgmap_cluster.admin.api.fleet import FleetSummary
 from wgmap_cluster.admin.fleet import ALL, Fleet
 from wgmap_cluster.admin.http import auth, connections, routing
 from wgmap_cluster.admin.metering import Meter
+from wgmap_cluster.runtime import rate_limit
 from wgmap_cluster.state.rows import Role
 from wgmap_cluster.stream import log_share
 
@@ -56,7 +56,7 @@ async def work(steps: list[str], letter: str, length: int) -> None:
         await asyncio.sleep(0)
 
 
-async def test_many_requests_and_tasks_of_a_tenant_get_one_turn() -> None:
+async def test_all_requests_and_tasks_of_a_tenant_share_one_time_slice_per_round() -> None:
     meter = Meter()
     steps: list[str] = []
     await asyncio.gather(
@@ -70,11 +70,13 @@ async def test_many_requests_and_tasks_of_a_tenant_get_one_turn() -> None:
     assert max(map(len, order.replace(".", "").split("v")[:-1])) == 1
 
 
-async def test_debt_stops_the_requests_that_are_under_way(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_tenant_over_its_cpu_quota_has_its_running_requests_paused(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     steps: list[str] = []
     monkeypatch.setattr(token_bucket, "MAX_DEBT_S", 1e6)
     monkeypatch.setattr(rate_limit, "thread_time", lambda: 1000.0 * steps.count("h"))
-    monkeypatch.setattr(metering, "TOTAL_PROCESSOR", (1.0, 1e6))
+    monkeypatch.setattr(metering, "TOTAL_CPU", (1.0, 1e6))
     meter = Meter()
     hostile = asyncio.gather(*(meter.run(HOSTILE, work(steps, "h", 5)) for _ in range(10)))
     await meter.run(VICTIM, work(steps, "v", 10))
@@ -84,12 +86,12 @@ async def test_debt_stops_the_requests_that_are_under_way(monkeypatch: pytest.Mo
         await hostile
 
 
-async def test_only_the_tenant_in_debt_is_refused(opened: Opened) -> None:
+async def test_only_the_tenant_over_its_cpu_quota_gets_429(opened: Opened) -> None:
     opened.cluster.api.meter.charge(HOSTILE, 10.0)
     assert await statuses(opened, "first", "victim", "read") == [429, 200, 200]
 
 
-async def test_a_tenant_pays_for_its_handshakes_and_records(
+async def test_a_tenant_is_charged_cpu_time_for_its_tls_handshakes_and_records(
     opened: Opened, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     charge = Mock()
@@ -110,12 +112,12 @@ async def test_only_the_requests_of_tenants_are_metered(
     assert [call.args[0] for call in run.call_args_list] == [HOSTILE, VICTIM]
 
 
-async def test_the_tokens_of_a_tenant_share_one_rate(opened: Opened) -> None:
+async def test_the_tokens_of_a_tenant_share_one_rate_limit(opened: Opened) -> None:
     names = *["first"] * REQUESTS, "second", "victim"
     assert await statuses(opened, *names) == [200] * REQUESTS + [429, 200]
 
 
-async def test_the_tokens_of_a_tenant_share_its_connections(
+async def test_the_tokens_of_a_tenant_share_one_connection_limit(
     opened: Opened, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connections, "MAX_PER_TENANT", 1)
@@ -126,7 +128,7 @@ async def test_the_tokens_of_a_tenant_share_its_connections(
         assert await statuses(opened, "second", "victim", "read") == [429, 200, 200]
 
 
-async def test_only_an_operator_may_send_without_end_on_a_connection(
+async def test_only_an_operator_may_send_unlimited_bytes_on_a_connection(
     opened: Opened, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connections, "USED_UP_BYTES", 2000)
@@ -152,7 +154,7 @@ async def test_only_an_operator_may_send_a_huge_body(opened: Opened) -> None:
         assert status == expected
 
 
-async def test_a_tenant_pays_for_its_queries_to_the_responders(
+async def test_queries_to_the_responders_are_rate_limited_per_tenant(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(log_share, "TENANT_RATE", (0.001, 100))
@@ -188,7 +190,7 @@ async def add_device(opened: Opened, tenant: int) -> None:
         assert status == 201
 
 
-async def test_each_tenant_pays_for_the_index_of_its_own_peers() -> None:
+async def test_each_tenant_is_charged_for_indexing_its_own_peers() -> None:
     driver = Driver()
     measure = Mock(return_value=nullcontext())
     index = Fleet(driver.machine, measure)
@@ -202,10 +204,10 @@ async def test_each_tenant_pays_for_the_index_of_its_own_peers() -> None:
     measure.assert_called_once_with(HOSTILE)
 
 
-async def test_endless_changes_do_not_hold_up_an_operators_list(
+async def test_continuous_changes_do_not_starve_an_operators_listing(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(fleet, "PEERS_PER_TURN", 1)
+    monkeypatch.setattr(fleet, "PEERS_PER_BATCH", 1)
     driver = Driver()
     settling = asyncio.create_task(Fleet(driver.machine).settle())
     for number in range(1, 30):
@@ -215,8 +217,8 @@ async def test_endless_changes_do_not_hold_up_an_operators_list(
     assert settling.done()
 
 
-async def test_no_step_sorts_a_whole_table(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(paging, "ROWS_PER_TURN", 10)
+async def test_no_time_slice_sorts_a_whole_table(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(paging, "ROWS_PER_BATCH", 10)
     steps: list[str] = []
 
     def sort_key(row: int) -> int:
@@ -229,7 +231,7 @@ async def test_no_step_sorts_a_whole_table(monkeypatch: pytest.MonkeyPatch) -> N
     assert (list(rows), total) == (list(range(49, 0, -1)), 99)
 
 
-async def test_long_rows_make_short_pieces() -> None:
-    rows = iter(["x" * routing.PIECE_BYTES] * 3)
-    pieces = [piece async for piece in routing._encode_array(rows)]
-    assert max(map(len, pieces)) < 2 * routing.PIECE_BYTES
+async def test_chunks_stay_bounded_in_bytes_when_rows_are_long() -> None:
+    rows = iter(["x" * routing.CHUNK_BYTES] * 3)
+    chunks = [chunk async for chunk in routing._encode_array(rows)]
+    assert max(map(len, chunks)) < 2 * routing.CHUNK_BYTES

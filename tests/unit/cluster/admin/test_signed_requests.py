@@ -13,7 +13,7 @@ from support.builders.admin_cluster import serving, wgmap
 from support.builders.state_machine import enrol, key, register, set_peer
 from support.builders.tls_api import Opened, opening
 from wgmap.protocol import trust
-from wgmap_cluster.agent_config import assignment
+from wgmap_cluster.peer_config.agent_config import assignment
 
 ADDRESS = "10.66.0.1/32"
 LARGEST = b"c" * trust.MAX_BYTES
@@ -50,7 +50,7 @@ async def ask(api: Opened, request: str, body: dict[str, Any]) -> tuple[int, Any
 
 @pytest.fixture
 async def api(tmp_path: Path) -> AsyncIterator[Opened]:
-    """The default tenant has changed over, except for the host "old"."""
+    """The default tenant is signed, but its host "old" has no certificate yet."""
     async with opening(tmp_path) as opened:
         cluster = opened.cluster
         await cluster.set_tenant(1)
@@ -62,7 +62,7 @@ async def api(tmp_path: Path) -> AsyncIterator[Opened]:
         yield opened
 
 
-async def test_each_request_that_cannot_work_is_refused_with_its_reason(api: Opened) -> None:
+async def test_requests_that_a_signed_tenant_forbids_get_409_with_the_reason(api: Opened) -> None:
     gateway = {"address": "192.0.2.99", "gateway_key": b64encode(key(71)).decode()}
     await ask(api, "POST groups", {"name": "gw", "prefixes": ["10.66.9.0/24"], **gateway, **NEW})
     await ask(api, "POST devices", {"name": "phone", "key": b64encode(key(72)).decode(), **NEW})
@@ -83,7 +83,7 @@ async def test_a_first_certificate_needs_the_role_admin_on_the_socket_as_with_a_
                 assert response.status == status
 
 
-async def test_only_certified_values_need_a_certificate(api: Opened) -> None:
+async def test_only_changes_to_certified_fields_need_a_new_certificate(api: Opened) -> None:
     changes: list[tuple[str, dict[str, Any]]] = [
         ("PATCH peers/a1", {"tags": ["web"], "exit": True, "name": "a1", "prefixes": [ADDRESS]}),
         ("POST peers/a1/suspend", {}),

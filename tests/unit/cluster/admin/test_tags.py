@@ -12,7 +12,7 @@ from msgspec.structs import force_setattr
 
 from support.builders import state_machine
 from support.builders.admin_cluster import Cluster, serving
-from wgmap_cluster import agent_config
+from wgmap_cluster.peer_config import agent_config
 from wgmap_cluster.state import peer_spec
 from wgmap_cluster.state.commands import Join, Reason
 
@@ -68,7 +68,7 @@ async def test_tags_are_sorted_replaced_added_removed_and_audited(cluster: Clust
     ]
 
 
-async def test_the_most_and_longest_tags_are_accepted(cluster: Cluster) -> None:
+async def test_the_limit_is_32_tags_of_maximum_length(cluster: Cluster) -> None:
     tags = [f"{number:063d}={'v' * 63}" for number in range(32)]
     _, result = await request(cluster, "PATCH", "/v1/peers/a1", {"tags": tags})
     assert result["peer"]["tags"] == tags
@@ -76,7 +76,7 @@ async def test_the_most_and_longest_tags_are_accepted(cluster: Cluster) -> None:
     assert (status, problem["detail"]) == (400, "add_tags: 33 tags are too many; the limit is 32")
 
 
-async def test_tags_that_are_added_at_once_all_stay(cluster: Cluster) -> None:
+async def test_concurrently_added_tags_are_all_kept(cluster: Cluster) -> None:
     await asyncio.gather(
         *(request(cluster, "PATCH", "/v1/peers/a1", {"add_tags": [tag]}) for tag in "abc")
     )
@@ -112,7 +112,9 @@ def test_the_state_machine_refuses_invalid_tags_as_well() -> None:
         assert driver.refused(command) is Reason.BAD_COMMAND
 
 
-async def test_filter_and_search(cluster: Cluster) -> None:
+async def test_peers_are_filtered_by_exact_tag_or_key_and_searched_by_substring(
+    cluster: Cluster,
+) -> None:
     for query, names in (
         ("tag=web", ["a1", "a3"]),
         ("tag=env", ["a1", "a2"]),
@@ -134,7 +136,7 @@ async def test_a_long_filter_reads_each_tag_only_once(cluster: Cluster) -> None:
     assert tag_key.call_count <= sum(map(len, TAGS.values()))
 
 
-async def test_a_host_gets_the_tags_of_its_invitation_and_is_not_told(cluster: Cluster) -> None:
+async def test_a_host_gets_its_invitations_tags_but_its_config_omits_them(cluster: Cluster) -> None:
     _, invited = await request(cluster, "POST", "/v1/invitations", {"tags": ["laptop"], "limit": 4})
     await cluster.apply(Join(invited["id"], state_machine.key(9), "host", state_machine.ORIGIN))
     _, view = await request(cluster, "GET", "/v1/peers/host")

@@ -66,7 +66,7 @@ async def test_a_stream_of_events_ends_when_its_token_is_revoked(opened: Opened)
         pytest.fail("the stream of another token has ended too")
 
 
-async def test_unauthenticated_clients_get_nothing(opened: Opened) -> None:
+async def test_unauthenticated_clients_get_401_even_for_unknown_paths(opened: Opened) -> None:
     good = opened.tokens["admin"]
     wrong = (None, "", "x", "admin.", good[:-1], good + "x", "nobody." + good, "é", "a" * 9000)
     for token in wrong[:8]:
@@ -83,7 +83,7 @@ async def test_the_audit_names_the_token(opened: Opened) -> None:
     assert list(opened.cluster.machine.state.audit.values())[-1].operator == "token operate"
 
 
-async def test_a_token_from_its_creation_to_its_revocation(opened: Opened) -> None:
+async def test_a_token_works_until_revoked_and_its_secret_is_not_in_the_log(opened: Opened) -> None:
     admin = opened.tokens["admin"]
     body = {"name": "crm", "role": "operate", "tenant": "default"}
     _, created = await opened.ask("POST", "/v1/tokens", admin, json=body)
@@ -98,7 +98,7 @@ async def test_a_token_from_its_creation_to_its_revocation(opened: Opened) -> No
     assert invitation["state"] == "withdrawn"
     assert (await opened.ask("GET", "/v1/whoami", token))[0] == 401
     assert (await opened.ask("POST", "/v1/tokens", admin, json=body))[0] == 200
-    assert (await opened.ask("GET", "/v1/whoami", token))[0] == 401, "its name is another's now"
+    assert (await opened.ask("GET", "/v1/whoami", token))[0] == 401, "a new token has its name"
 
 
 async def test_an_expired_token_is_refused_and_its_stream_ends(
@@ -145,7 +145,7 @@ async def test_a_body_that_is_delayed_past_the_revocation_changes_nothing(
     assert (status, opened.cluster.machine.state.peers) == (403, {})
 
 
-async def test_without_a_quorum_a_token_gets_only_diagnoses(opened: Opened) -> None:
+async def test_without_a_quorum_a_token_may_use_only_diagnostic_routes(opened: Opened) -> None:
     """The token may have been revoked on the other servers."""
     opened.cluster.fresh = False
     async with opened.session(opened.tokens["admin"]) as session:
@@ -162,7 +162,7 @@ async def test_without_a_quorum_a_token_gets_only_diagnoses(opened: Opened) -> N
     assert served == {"counters", "events", "history", "servers", "status", "whoami"}
 
 
-async def test_the_last_note_of_a_replica_that_hangs_confirms_no_token(tmp_path: Path) -> None:
+async def test_a_hung_replicas_last_status_is_not_trusted_after_its_lease(tmp_path: Path) -> None:
     cluster = await found(tmp_path / "admin.sock")
     log = cluster.log
     log.quorum = False
@@ -199,7 +199,7 @@ async def test_a_client_that_asks_too_often_is_rate_limited(
     assert statuses == {200, 429}
 
 
-async def test_no_plain_text_and_no_old_tls(opened: Opened) -> None:
+async def test_plain_http_and_tls_before_1_2_are_refused(opened: Opened) -> None:
     port = int(opened.url.rpartition(":")[2])
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     writer.write(b"GET /v1/status HTTP/1.1\r\nHost: x\r\n\r\n")
@@ -228,7 +228,7 @@ async def _ended(reader: asyncio.StreamReader) -> bool:
         return True
 
 
-async def test_a_taken_port_closes_nothing_else_and_opens_once_it_is_free(
+async def test_a_port_in_use_is_reported_on_the_unix_socket_and_bound_once_free(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ports, "RETRY_S", 0.01)
@@ -245,7 +245,7 @@ async def test_a_taken_port_closes_nothing_else_and_opens_once_it_is_free(
     await server.stop()
 
 
-async def test_files_that_are_not_there(tmp_path: Path) -> None:
+async def test_a_missing_or_invalid_certificate_file_is_a_config_error(tmp_path: Path) -> None:
     cluster = await found(tmp_path / "admin.sock")
     files = tls.make(tmp_path)
     for bad in (tls.Files(tmp_path / "none", files.key), tls.Files(files.key, files.key)):
@@ -253,7 +253,7 @@ async def test_files_that_are_not_there(tmp_path: Path) -> None:
             AdminServer(cluster.api, cluster.socket, section(bad, 1))
 
 
-async def test_it_listens_at_an_address_that_comes_later(tmp_path: Path) -> None:
+async def test_the_server_starts_on_an_address_that_is_not_assigned_yet(tmp_path: Path) -> None:
     cluster = await found(tmp_path / "admin.sock")
     files = tls.make(tmp_path)
     later = section(files, 1).model_copy(update={"listen": Endpoint.parse("192.0.2.77:8443")})
@@ -262,7 +262,7 @@ async def test_it_listens_at_an_address_that_comes_later(tmp_path: Path) -> None
     await server.stop()
 
 
-async def test_without_the_section_nothing_but_the_socket_listens(tmp_path: Path) -> None:
+async def test_without_admin_listen_no_tcp_port_is_opened(tmp_path: Path) -> None:
     cluster = await found(tmp_path / "admin.sock")
     server = AdminServer(cluster.api, cluster.socket, AdminSection())
     before = _listening()

@@ -1,4 +1,4 @@
-"""Tokens and records on a server whose clock differs from the others'."""
+"""Token expiry and timestamps on a server whose clock differs from the others'."""
 
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime
@@ -36,7 +36,9 @@ async def create_token(opened: Opened) -> Any:
 
 
 @pytest.mark.parametrize("year", [2001, 2101])
-async def test_tokens_and_records_have_the_time_of_the_majority(opened: Opened, year: int) -> None:
+async def test_token_expiry_and_timestamps_use_the_majoritys_clock(
+    opened: Opened, year: int
+) -> None:
     set_clocks(opened, year, "ms2", "ms3")
     created = await create_token(opened)
     assert created["expires"].startswith(f"{year}-01-01T01")
@@ -49,7 +51,7 @@ async def test_tokens_and_records_have_the_time_of_the_majority(opened: Opened, 
     assert (await opened.ask("GET", "/v1/peers", created["token"]))[0] == 401
 
 
-async def test_a_lone_server_neither_extends_a_token_nor_calls_it_expired(
+async def test_an_isolated_server_answers_503_for_a_token_expired_by_its_own_clock(
     opened: Opened, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     set_clocks(opened, 2001, "ms2")

@@ -43,7 +43,19 @@ def check_refused(ended: Ended, code: int, text: str) -> None:
 # ------------------------------------------------------------------------------------ peer set
 
 
-async def test_set_changes_what_is_given_and_nothing_else(cluster: Cluster) -> None:
+async def test_set_prints_only_the_settings_that_were_given(cluster: Cluster) -> None:
+    async def printed(*options: str) -> str:
+        return (await wgmap(cluster, "peer", "set", "a1", *options)).out
+
+    tags = "--add-tag", "db", "--add-tag", "env=prod"
+    assert await printed(*tags) == "a1 is updated\ntags:  db env=prod\n"
+    assert await printed(*tags) == "a1 is unchanged\ntags:  db env=prod\n"
+    assert await printed("--description", "") == "a1 is unchanged\n"
+    endpoints = await printed("--allowed-endpoint", "198.51.100.0/24")
+    assert endpoints == "a1 is updated\nendpoints allowed:  198.51.100.0/24\n"
+
+
+async def test_peer_set_changes_only_the_given_settings(cluster: Cluster) -> None:
     view = await json_of(
         cluster,
         "peer",
@@ -84,7 +96,7 @@ async def test_set_changes_what_is_given_and_nothing_else(cluster: Cluster) -> N
         (("a9", "--limit", "1"), 1, "a9"),
     ],
 )
-async def test_a_bad_change(
+async def test_an_invalid_peer_set_is_rejected_and_leaves_the_peer_unchanged(
     cluster: Cluster, arguments: tuple[str, ...], code: int, text: str
 ) -> None:
     check_refused(await wgmap(cluster, "peer", "set", *arguments), code, text)
@@ -96,7 +108,7 @@ async def test_a_bad_change(
 
 @pytest.fixture
 async def tenant_of_lines(cluster: Cluster) -> None:
-    """Make the tenant of ``lines``."""
+    """Create the tenant to which the peers from ``lines`` belong."""
     await cluster.set_tenant(5, "10.0.0.0/8", "2001:db8::/32")
 
 
@@ -119,7 +131,9 @@ def write(path: Path, peers: list[dict[str, object]]) -> str:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("tenant_of_lines")
-async def test_ten_thousand_peers_in_one_run_and_again(cluster: Cluster, tmp_path: Path) -> None:
+async def test_importing_10000_peers_is_batched_and_idempotent(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     file = write(tmp_path / "peers.jsonl", lines(10_000))
     await json_of(cluster, "tenant", "set", "t5", "--max-peers", "10000")
     before = cluster.log.index
@@ -141,7 +155,7 @@ BAD_LINES: dict[str, tuple[object, int, str]] = {
 
 @pytest.mark.parametrize(("bad", "code", "text"), BAD_LINES.values(), ids=BAD_LINES)
 @pytest.mark.usefixtures("tenant_of_lines")
-async def test_a_bad_line_is_named_and_its_batch_stays_out(
+async def test_import_names_an_invalid_line_and_enrols_no_peer_of_its_batch(
     cluster: Cluster, tmp_path: Path, bad: object, code: int, text: str
 ) -> None:
     path = tmp_path / "peers.jsonl"
@@ -154,7 +168,9 @@ async def test_a_bad_line_is_named_and_its_batch_stays_out(
 
 
 @pytest.mark.usefixtures("tenant_of_lines")
-async def test_batches_before_the_bad_one_are_in(cluster: Cluster, tmp_path: Path) -> None:
+async def test_import_keeps_the_batches_before_a_rejected_batch(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     peers = lines(450)
     peers[420]["prefixes"] = peers[0]["prefixes"]
     file = write(tmp_path / "peers.jsonl", peers)
@@ -165,7 +181,9 @@ async def test_batches_before_the_bad_one_are_in(cluster: Cluster, tmp_path: Pat
 
 
 @pytest.mark.usefixtures("tenant_of_lines")
-async def test_the_largest_peers_fit_their_batches(cluster: Cluster, tmp_path: Path) -> None:
+async def test_import_batches_of_maximum_size_peers_stay_within_the_size_limits(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     peers: list[dict[str, object]] = []
     for peer in lines(60):
         number = len(peers)
@@ -177,7 +195,9 @@ async def test_the_largest_peers_fit_their_batches(cluster: Cluster, tmp_path: P
 
 
 @pytest.mark.usefixtures("tenant_of_lines")
-async def test_lines_without_a_space_fit_their_batches(cluster: Cluster, tmp_path: Path) -> None:
+async def test_import_batches_of_compact_json_lines_stay_within_the_size_limits(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     """The client must not re-encode the lines, because batches are sized by line length."""
     file = tmp_path / "peers.jsonl"
     allow = [f"{n + 101}.100.100.0/24" for n in range(64)]
@@ -186,7 +206,7 @@ async def test_lines_without_a_space_fit_their_batches(cluster: Cluster, tmp_pat
     assert (await json_of(cluster, "peer", "import", str(file)))["enrolled"] == 200
 
 
-async def test_a_file_that_is_not_there(cluster: Cluster, tmp_path: Path) -> None:
+async def test_importing_a_missing_file_exits_with_2(cluster: Cluster, tmp_path: Path) -> None:
     ended = await wgmap(cluster, "peer", "import", str(tmp_path / "none"))
     check_refused(ended, 2, "none: No such file")
 
@@ -194,7 +214,7 @@ async def test_a_file_that_is_not_there(cluster: Cluster, tmp_path: Path) -> Non
 # ------------------------------------------------------------------------ audit and tenants
 
 
-async def test_audit_shows_the_last_and_what_came_since(cluster: Cluster) -> None:
+async def test_audit_lists_the_latest_entries_or_those_after_a_number(cluster: Cluster) -> None:
     await wgmap(cluster, "peer", "set", "a1", "--limit", "5")
     await wgmap(cluster, "peer", "revoke", "a1")
     rows = await json_of(cluster, "audit")
@@ -213,7 +233,7 @@ async def test_audit_shows_the_last_and_what_came_since(cluster: Cluster) -> Non
     assert "limit 5" in (await wgmap(cluster, "audit")).out
 
 
-async def test_audit_since_a_time_and_of_one_tenant(cluster: Cluster) -> None:
+async def test_audit_filters_by_time_and_by_tenant(cluster: Cluster) -> None:
     now = datetime.now(UTC)
     await cluster.set_tenant(7)
     for row in list(cluster.machine.state.audit.values()):  # Their fixed date may be recent.
@@ -233,7 +253,7 @@ async def test_audit_since_a_time_and_of_one_tenant(cluster: Cluster) -> None:
     assert "continue with --since 5" in cut_short.err
 
 
-async def test_revoking_one_revision_only(cluster: Cluster) -> None:
+async def test_revoke_with_if_match_succeeds_only_at_the_current_revision(cluster: Cluster) -> None:
     await wgmap(cluster, "peer", "set", "a1", "--limit", "5")
     ended = await wgmap(cluster, "peer", "revoke", "a1", f"--if-match={revision(1)}")
     check_refused(ended, 1, f"a1 is at revision {revision(2)}")
@@ -242,7 +262,7 @@ async def test_revoking_one_revision_only(cluster: Cluster) -> None:
     assert revoked["confirmed"] == ["ms1", "ms2", "ms3"]
 
 
-async def test_status_and_list_show_what_is_revoked(cluster: Cluster) -> None:
+async def test_status_and_peer_list_show_revoked_peers(cluster: Cluster) -> None:
     await wgmap(cluster, "peer", "revoke", "a1")
     status = await json_of(cluster, "status")
     assert (status["peers"], status["revoked"], status["last_revocation"]) == (0, 1, 1)
@@ -250,7 +270,7 @@ async def test_status_and_list_show_what_is_revoked(cluster: Cluster) -> None:
     assert "revoked" in (await wgmap(cluster, "peer", "list")).out
 
 
-async def test_tenants_with_overlays_of_their_own(cluster: Cluster) -> None:
+async def test_a_tenants_own_overlay_can_be_set_and_is_validated(cluster: Cluster) -> None:
     overlays = ("--overlay", "172.16.0.0/12", "--overlay", "fd07::/16")
     view = await json_of(cluster, "tenant", "add", "t7", "--instance-id", "7", *overlays)
     assert (view["overlay"], view["own_overlay"]) == (["172.16.0.0/12", "fd07::/16"], True)
@@ -295,7 +315,7 @@ async def test_tenants_with_overlays_of_their_own(cluster: Cluster) -> None:
 # -------------------------------------------------------------------------------------- events
 
 
-async def test_events_of_before_and_those_that_come(cluster: Cluster) -> None:
+async def test_events_lists_past_events_and_follow_streams_new_ones(cluster: Cluster) -> None:
     ended = await wgmap(cluster, "events", "--json")
     past = [json.loads(line) for line in ended.out.splitlines()]
     text = [
@@ -319,7 +339,7 @@ async def test_events_of_before_and_those_that_come(cluster: Cluster) -> None:
     try:
         hub = cluster.api.events
         async with asyncio.timeout(TIMEOUT_S):
-            while not hub.followers:  # noqa: ASYNC110  # there is no event to wait for
+            while not hub.open_streams:  # noqa: ASYNC110  # there is no event to wait for
                 await asyncio.sleep(0.01)
             await cluster.api.revocations.revoke_peer("a1", state_machine.ORIGIN)
             event = json.loads(await process.stdout.readline())
@@ -332,7 +352,9 @@ async def test_events_of_before_and_those_that_come(cluster: Cluster) -> None:
 # ------------------------------------------------------------------------- backup and restore
 
 
-async def test_a_backup_comes_back_in_an_empty_cluster(cluster: Cluster, tmp_path: Path) -> None:
+async def test_a_backup_is_restored_only_into_an_empty_cluster(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     file = tmp_path / "wgmap.backup"
     made = await wgmap(cluster, "backup", str(file), "--json")
     assert made.code == 0
@@ -364,7 +386,7 @@ async def test_a_backup_comes_back_in_an_empty_cluster(cluster: Cluster, tmp_pat
     check_refused(await wgmap(cluster, "restore", str(file)), 1, "it has peers")
 
 
-async def test_no_tenant_gets_the_instance_id_of_one_that_a_restore_has_lost(
+async def test_the_instance_id_of_a_tenant_lost_in_a_restore_is_not_reassigned(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     file = tmp_path / "wgmap.backup"
@@ -394,7 +416,9 @@ async def test_a_restore_names_the_tokens_that_are_valid_again(
     assert "repeat every suspension, revocation and deletion" in restored.err
 
 
-async def test_who_was_revoked_since_stays_out(cluster: Cluster, tmp_path: Path) -> None:
+async def test_restore_revokes_the_peers_listed_in_the_revoke_file(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     file = tmp_path / "wgmap.backup"
     names = tmp_path / "revoked"
     await wgmap(cluster, "backup", str(file))
@@ -426,7 +450,9 @@ async def test_a_damaged_backup_restores_nothing(
 
 
 @pytest.mark.usefixtures("tenant_of_lines")
-async def test_a_restore_that_was_broken_off_continues(cluster: Cluster, tmp_path: Path) -> None:
+async def test_an_interrupted_restore_resumes_when_repeated(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     file = tmp_path / "wgmap.backup"
     await wgmap(cluster, "peer", "import", write(tmp_path / "peers.jsonl", lines(1000)))
     await wgmap(cluster, "backup", str(file))
@@ -463,7 +489,7 @@ async def test_a_backup_without_a_quorum_replaces_no_file(cluster: Cluster, tmp_
     assert names_like(tmp_path, ".wgmap.backup*") == []
 
 
-async def test_a_backup_without_a_quorum_ends_with_3_and_can_be_restored(
+async def test_a_backup_without_a_quorum_exits_with_3_and_can_be_restored(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     file = tmp_path / "wgmap.backup"
@@ -478,7 +504,7 @@ async def test_a_backup_without_a_quorum_ends_with_3_and_can_be_restored(
         assert other.machine.state.peers == cluster.machine.state.peers
 
 
-async def test_keys_are_sealed_and_taken_out_again(tmp_path: Path) -> None:
+async def test_server_keys_are_encrypted_into_a_backup_and_can_be_extracted(tmp_path: Path) -> None:
     operator = PrivateKey.generate()
     state = tmp_path / "state"
     opkey = tmp_path / "operator.key"
@@ -501,7 +527,7 @@ async def test_keys_are_sealed_and_taken_out_again(tmp_path: Path) -> None:
     check_refused(await wgmap(None, *unseal[:2], *unseal[4:]), 2, "requires --decrypt-with")
 
 
-async def test_an_encrypted_backup_shows_no_row_and_is_restored_with_its_key(
+async def test_an_encrypted_backup_has_no_plaintext_and_is_restored_with_its_key(
     tmp_path: Path,
 ) -> None:
     file = tmp_path / "b"

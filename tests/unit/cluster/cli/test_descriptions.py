@@ -1,4 +1,4 @@
-"""Descriptions of peers and tenants: any script, found by searches, and harmless to terminals."""
+"""Descriptions of peers and tenants: any Unicode text, searchable, and safe for terminals."""
 
 import io
 import json
@@ -37,7 +37,9 @@ async def run(cluster: Cluster, *arguments: str) -> str:
 
 
 @pytest.mark.parametrize(("kind", "name"), TARGETS)
-async def test_it_is_found_shown_and_removed(cluster: Cluster, kind: str, name: str) -> None:
+async def test_a_description_can_be_searched_listed_and_removed(
+    cluster: Cluster, kind: str, name: str
+) -> None:
     for search in SEARCHES:
         _, row = (await run(cluster, kind, "list", "--search", search)).splitlines()
         assert name in row
@@ -49,7 +51,9 @@ async def test_it_is_found_shown_and_removed(cluster: Cluster, kind: str, name: 
     assert audit.isascii()
 
 
-async def test_a_backup_has_those_of_all_kinds(cluster: Cluster, tmp_path: Path) -> None:
+async def test_a_backup_keeps_descriptions_of_hosts_groups_devices_and_tenants(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     key = PublicKey(state_machine.key(9))
     group = f"group add gw --prefix 10.66.9.0/24 --address 192.0.2.9 --gateway-key {key}"
     await run(cluster, *group.split(), "--description", TEXT)
@@ -62,7 +66,9 @@ async def test_a_backup_has_those_of_all_kinds(cluster: Cluster, tmp_path: Path)
 
 
 @pytest.mark.parametrize(("kind", "name"), TARGETS)
-async def test_hostile_text_is_refused(cluster: Cluster, kind: str, name: str) -> None:
+async def test_a_description_that_is_unsafe_for_terminals_is_rejected(
+    cluster: Cluster, kind: str, name: str
+) -> None:
     for text in HOSTILE:
         ended = await wgmap(cluster, kind, "set", name, "--description", text)
         assert ended.code == 2
@@ -70,7 +76,7 @@ async def test_hostile_text_is_refused(cluster: Cluster, kind: str, name: str) -
     assert (await wgmap(cluster, kind, "set", name, "--description", "\udc9b")).code == 2
 
 
-def test_the_state_machine_refuses_hostile_text_as_well() -> None:
+def test_the_state_machine_also_rejects_descriptions_unsafe_for_terminals() -> None:
     driver = state_machine.Driver()
     driver.done(state_machine.enrol("a1", 1, "10.66.1.1/32"))
     for text in HOSTILE:

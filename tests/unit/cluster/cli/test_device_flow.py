@@ -21,7 +21,7 @@ def base64url(data: bytes) -> str:
 
 
 class Provider:
-    """Confirms each code at once."""
+    """A fake identity provider that confirms each device code immediately."""
 
     def __init__(self) -> None:
         self.id_token = "header." + base64url(b'{"iat": 0, "exp": 300}') + ".signature"

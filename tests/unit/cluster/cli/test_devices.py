@@ -21,8 +21,8 @@ from wgmap.cli.api_client import Client
 from wgmap.errors import UnavailableError
 from wgmap.protocol.devices import DEVICE_PORT
 from wgmap.wg.keys import PrivateKey, PublicKey
-from wgmap_cluster import agent_config
 from wgmap_cluster.admin import device_config, metrics
+from wgmap_cluster.peer_config import agent_config
 from wgmap_cluster.state.commands import Expire, SetPresence
 from wgmap_cluster.state.rows import Presence
 
@@ -134,7 +134,9 @@ async def test_a_group_is_changed_shown_and_deleted(cluster: Cluster) -> None:
     assert await json_of(cluster, "group list") == []
 
 
-async def test_hosts_get_a_group_and_an_exit_in_every_way(cluster: Cluster, tmp_path: Path) -> None:
+async def test_peer_set_add_import_and_invite_all_accept_group_and_exit(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     settings = "--group access --exit"
     await run(cluster, f"peer set gw1 {settings}")
     await run(cluster, f"peer add gw2 --prefix 10.66.1.2/32 --control-key {key(2)} {settings}")
@@ -148,7 +150,9 @@ async def test_hosts_get_a_group_and_an_exit_in_every_way(cluster: Cluster, tmp_
     assert not (await json_of(cluster, "peer set gw1 --no-exit"))["exit"]
 
 
-async def test_a_group_that_nobody_holds_is_a_problem(cluster: Cluster) -> None:
+async def test_status_reports_a_group_without_an_active_member_as_a_problem(
+    cluster: Cluster,
+) -> None:
     async def problems() -> list[str]:
         status = await json_of(cluster, "status")
         assert status["warnings"] == []
@@ -171,7 +175,7 @@ async def test_a_group_that_nobody_holds_is_a_problem(cluster: Cluster) -> None:
     assert await problems() == unheld
 
 
-async def test_a_group_is_unheld_while_its_holder_is_offline(cluster: Cluster) -> None:
+async def test_a_group_has_no_active_member_while_its_holder_is_offline(cluster: Cluster) -> None:
     async def readings(*, is_online: bool) -> tuple[int, str | None, float]:
         await cluster.apply(SetPresence((Presence(2, is_online, 1),)))
         holder = (await json_of(cluster, "group show access"))["holder"]
@@ -188,7 +192,9 @@ async def test_a_group_is_unheld_while_its_holder_is_offline(cluster: Cluster) -
 
 
 @pytest.mark.parametrize("change", ["delete", "revoke", "suspend", "set --no-group"])
-async def test_the_loss_of_a_gateways_last_member_is_named(cluster: Cluster, change: str) -> None:
+async def test_commands_warn_when_a_gateway_has_lost_its_last_member(
+    cluster: Cluster, change: str
+) -> None:
     what = "the group access has no active member, so its devices get no traffic"
     await hold(cluster)
     assert "warning" not in (await wgmap(cluster, "device", "add", "phone")).err
@@ -205,7 +211,7 @@ async def test_a_group_that_never_had_a_member_is_a_warning(cluster: Cluster) ->
     assert metrics._unheld_groups(cluster.machine.state, cluster.api.fleet) == {"default": 1}
 
 
-async def test_a_tenants_group_that_nobody_holds_is_only_a_warning(cluster: Cluster) -> None:
+async def test_a_tenants_group_without_an_active_member_is_only_a_warning(cluster: Cluster) -> None:
     await hold(cluster)
     await cluster.set_tenant(7, name="acme")
     await run(cluster, "group add lan --prefix 10.66.7.0/24 --tenant acme")
@@ -224,7 +230,7 @@ async def test_a_tenants_group_that_nobody_holds_is_only_a_warning(cluster: Clus
 # Devices.
 
 
-async def test_the_file_is_printed_once_with_its_private_key(cluster: Cluster) -> None:
+async def test_a_devices_private_key_is_printed_by_add_but_not_by_show(cluster: Cluster) -> None:
     await hold(cluster)
     ended = await wgmap(cluster, "device", "add", "phone1")
     secret = private_key(ended.out)
@@ -244,7 +250,9 @@ async def test_a_device_with_its_own_key_can_be_added_again(cluster: Cluster) ->
         assert await run(cluster, f"device add phone1 --key {key(10)}") == FILE
 
 
-async def test_a_router_gets_addresses_beside_its_network(cluster: Cluster) -> None:
+async def test_a_device_with_a_network_prefix_also_gets_host_addresses_outside_it(
+    cluster: Cluster,
+) -> None:
     for _ in range(2):
         view = await json_of(cluster, f"device add box --key {key(10)} --prefix 10.66.128.2/31")
         assert view["prefixes"] == ["10.66.128.2/31", "10.66.128.4/32", "fd66::1:0:4/128"]
@@ -258,7 +266,9 @@ async def test_a_device_without_ipv4_gets_a_resolver_that_it_can_reach(cluster: 
     assert "Address = fd66::1:0:77/128\nDNS = fd66::1:0:1, wgmap\n" in file
 
 
-async def test_the_file_follows_the_settings(cluster: Cluster) -> None:
+async def test_a_devices_config_reflects_changed_group_and_tenant_settings(
+    cluster: Cluster,
+) -> None:
     await run(cluster, "group set access --exit --address 2001:db8::1 --port 443")
     await run(cluster, "tenant set default --domain corp.example")
     await run(cluster, "device add phone1 --exit")
@@ -275,7 +285,7 @@ async def test_the_file_follows_the_settings(cluster: Cluster) -> None:
     assert "Endpoint = vpn.example:443\nAllowedIPs = 10.66.0.0/16, fd66::/64\n" in file
 
 
-async def test_each_refusal_names_its_cause(cluster: Cluster) -> None:
+async def test_each_rejected_device_or_group_command_names_the_cause(cluster: Cluster) -> None:
     await cluster.set_tenant(7, name="acme")
     await run(cluster, "group add lan --prefix 10.66.7.0/24")
     await run(cluster, f"device add phone1 --key {key(10)}")
@@ -328,7 +338,9 @@ async def test_each_refusal_names_its_cause(cluster: Cluster) -> None:
     assert "no address of group tiny is free" in await refusal(cluster, "device add d --group tiny")
 
 
-async def test_a_new_key_keeps_everything_else(cluster: Cluster) -> None:
+async def test_device_rekey_replaces_the_key_and_keeps_the_rest_of_the_config(
+    cluster: Cluster,
+) -> None:
     old = await run(cluster, "device add phone1")
     new = await json_of(cluster, "device rekey phone1")
     assert PRIVATE_KEY.sub("", new["config"]) == FILE
@@ -337,7 +349,7 @@ async def test_a_new_key_keeps_everything_else(cluster: Cluster) -> None:
     assert new["device_key"] != str(private_key(old).public)
 
 
-async def test_a_lost_answer_does_not_lose_the_key_silently(
+async def test_device_add_advises_rekey_when_the_api_response_is_lost(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     change = Client.change
@@ -354,7 +366,7 @@ async def test_a_lost_answer_does_not_lose_the_key_silently(
     assert PRIVATE_KEY.sub("", await run(cluster, advice)) == FILE
 
 
-async def test_a_closed_pipe_does_not_lose_the_key_silently(
+async def test_device_add_fails_and_advises_rekey_when_stdout_is_a_closed_pipe(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)  # The file stays in the buffer.
@@ -372,7 +384,7 @@ async def test_a_closed_pipe_does_not_lose_the_key_silently(
 
 @pytest.mark.slow
 @qr_codes.needs_decoder
-async def test_a_decoder_reads_the_printed_file_from_both_codes(
+async def test_the_terminal_and_png_qr_codes_decode_to_the_printed_config(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     await hold(cluster)
@@ -392,7 +404,7 @@ async def test_a_decoder_reads_the_printed_file_from_both_codes(
     assert stat.S_IMODE(drawing.stat().st_mode) == 0o600
 
 
-async def test_a_file_that_fits_into_no_code_is_still_printed(
+async def test_a_config_too_long_for_a_qr_code_is_still_printed(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     overlay = ["10.66.0.0/16", "fd66::/64", *groups.LONG_NETWORKS]
@@ -435,7 +447,9 @@ async def test_the_private_key_never_reaches_the_server(
         assert secret.encode().encode() not in everything
 
 
-async def test_imported_devices_are_no_offline_hosts(cluster: Cluster, tmp_path: Path) -> None:
+async def test_imported_devices_are_not_counted_as_offline_hosts(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     await hold(cluster)
     free = (await json_of(cluster, "tenant list"))[0]["pool_free"]
     lines = ({"name": f"d{n}", "group": "access", "device_key": key(1000 + n)} for n in range(250))
@@ -454,7 +468,7 @@ async def test_imported_devices_are_no_offline_hosts(cluster: Cluster, tmp_path:
         assert found["name"] == "d7"
 
 
-async def test_an_address_leads_to_its_device_and_its_gateway(cluster: Cluster) -> None:
+async def test_trace_of_a_device_address_names_the_device_and_its_gateway(cluster: Cluster) -> None:
     async def trace(arguments: str) -> dict[str, tuple[bool | None, str]]:
         ended = await wgmap(cluster, "trace", "--json", *arguments.split())
         steps = json.loads(ended.out)["steps"]
@@ -494,7 +508,7 @@ async def test_an_address_leads_to_its_device_and_its_gateway(cluster: Cluster) 
 FILE_COMMANDS = "device add phone", "device show phone", "device rekey phone --yes"
 
 
-async def test_a_servers_text_is_not_printed(
+async def test_a_devices_config_is_rendered_locally_and_the_servers_text_is_ignored(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(device_config, "render", lambda *_: "[Interface]\nPostUp = id\n")
@@ -514,7 +528,7 @@ async def test_a_servers_text_is_not_printed(
         {"endpoint": "[fd66::1%\rPostUp = id]:1"},
     ],
 )
-async def test_a_servers_value_adds_no_line(
+async def test_a_server_cannot_inject_a_line_into_a_devices_config(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, forged: dict[str, Any]
 ) -> None:
     honest = device_config.values
@@ -527,7 +541,7 @@ async def test_a_servers_value_adds_no_line(
 
 
 @pytest.mark.parametrize("line", ["managed_routes = true", 'state_dir = "/etc/cron.d"'])
-async def test_a_server_adds_no_setting_to_an_agents_file(
+async def test_a_server_cannot_inject_a_setting_into_an_identity_file(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, line: str
 ) -> None:
     command = f"peer add host --prefix 10.66.2.1 --control-key {key(2)}"

@@ -1,4 +1,4 @@
-"""The commands `mapping`, `trace`, `doctor`, `test-alert` and `ui`, and coloured output."""
+"""The commands `mapping`, `trace`, `doctor` and `ui`, and coloured output."""
 
 import asyncio
 import json
@@ -21,8 +21,8 @@ from wgmap_cluster.admin.health import MIN_FREE_BYTES
 from wgmap_cluster.cli import doctor_checks
 from wgmap_cluster.cli.mappings import MAX_PAGE_ROWS
 from wgmap_cluster.config import ServerConfig
+from wgmap_cluster.runtime.state_dir import make_keys
 from wgmap_cluster.state.commands import Note, Revoke
-from wgmap_cluster.state_dir import make_keys
 
 CONFIG = """
 [server]
@@ -45,7 +45,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
         yield cluster
 
 
-async def test_mappings(cluster: Cluster) -> None:
+async def test_mapping_list_and_show_print_the_registered_mappings(cluster: Cluster) -> None:
     rows = await json_of(cluster, "mapping", "list")
     assert [(row["peer"], row["prefix"]) for row in rows] == [
         ("a1", "10.66.1.0/24"),
@@ -61,7 +61,7 @@ async def test_mappings(cluster: Cluster) -> None:
     assert "192.0.2.12:51820" in text
 
 
-async def test_more_mappings_than_fit_a_page(cluster: Cluster) -> None:
+async def test_mapping_list_returns_more_rows_than_one_api_page(cluster: Cluster) -> None:
     row = next(iter(cluster.machine.state.mappings.values()))
     for number in range(MAX_PAGE_ROWS):
         prefix = bytes((32, 10, 9, *number.to_bytes(2)))
@@ -130,7 +130,7 @@ async def test_a_name_may_end_in_the_domain_of_its_tenant(cluster: Cluster) -> N
     assert await tenant_of("a2.example.net", "--tenant", "t7") == "t7"
 
 
-async def test_a_trace_names_the_owner_among_many(cluster: Cluster) -> None:
+async def test_trace_finds_an_addresses_owner_among_many_similar_peers(cluster: Cluster) -> None:
     await cluster.apply(state_machine.enrol("a0", 10, "10.66.0.0/16"))
     await cluster.apply(state_machine.enrol("10.66.3.1", 11, "10.66.9.0/24"))
     for number in range(20, 32):
@@ -142,7 +142,7 @@ async def test_a_trace_names_the_owner_among_many(cluster: Cluster) -> None:
         assert f"ok   enrolled: {owner}, never seen" in text
 
 
-async def test_a_trace_from_a_peer(cluster: Cluster) -> None:
+async def test_trace_from_a_peer_shows_the_lookup_and_notification_steps(cluster: Cluster) -> None:
     before = {"source": True, "enrolled": True, "mapping": True, "quorum": True}
     assert await traced(cluster, "10.66.2.9", "--from", "a1") == (
         0,
@@ -159,7 +159,9 @@ async def test_a_trace_from_a_peer(cluster: Cluster) -> None:
     assert "not acknowledged yet (no response from ms2, ms3)" in text
 
 
-async def test_a_trace_from_a_peer_says_where_it_stops(cluster: Cluster) -> None:
+async def test_trace_from_a_peer_fails_at_a_bad_source_or_a_timed_out_notification(
+    cluster: Cluster,
+) -> None:
     cluster.responders.tell(1, 2, 1.0)
     cluster.responders.tell(2, 1, 1.0, "timed_out")
     code, steps = await traced(cluster, "10.66.2.9", "--from", "a1")
@@ -172,7 +174,9 @@ async def test_a_trace_from_a_peer_says_where_it_stops(cluster: Cluster) -> None
     assert (ended.code, "no peer named 'nobody'" in ended.err) == (1, True)
 
 
-async def test_a_trace_from_an_agent(cluster: Cluster, tmp_path: Path) -> None:
+async def test_trace_from_an_agents_socket_includes_the_agents_own_steps(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     step = {"step": "tunnel", "ok": False, "detail": "no handshake yet"}
     answer = {"eid": "10.66.2.9", "found": False, "steps": [step], "servers": []}
 
@@ -195,7 +199,7 @@ async def findings(cluster: Cluster | None, *arguments: str) -> tuple[int, dict[
     return ended.code, found
 
 
-async def test_doctor_finds_what_is_wrong_with_the_cluster(cluster: Cluster) -> None:
+async def test_doctor_reports_an_unreachable_server_and_a_missing_leader(cluster: Cluster) -> None:
     _, found = await findings(cluster)
     assert found["quorum"]["verdict"] == "ok"
     assert {"versions", "clock", "WireGuard", "TUN", "version"} <= set(found)
@@ -208,7 +212,9 @@ async def test_doctor_finds_what_is_wrong_with_the_cluster(cluster: Cluster) -> 
     assert "no leader" in (await findings(cluster))[1]["quorum"]["detail"]
 
 
-async def test_a_clone_is_a_warning_that_no_other_tenant_sees(cluster: Cluster) -> None:
+async def test_a_cloned_host_causes_a_warning_that_other_tenants_do_not_see(
+    cluster: Cluster,
+) -> None:
     assert "cloned" not in (await wgmap(cluster, "status")).out
     await cluster.apply(
         Note("cloned", "a2", "two hosts have its keys: 192.0.2.12", state_machine.ORIGIN, 0)
@@ -219,14 +225,9 @@ async def test_a_clone_is_a_warning_that_no_other_tenant_sees(cluster: Cluster) 
     assert [len(cluster.api.fleet_summary.summarize(n)["warnings"]) for n in (0, 7)] == [1, 0]
 
 
-async def test_a_test_alert_that_cannot_work_says_why(cluster: Cluster) -> None:
-    ended = await wgmap(cluster, "test-alert")
-    assert (ended.code, "set metrics.listen" in ended.err) == (1, True)
-    ended = await wgmap(cluster, "test-alert", "--alertmanager", "http://127.0.0.1:1")
-    assert (ended.code, "cannot read alerts" in ended.err) == (1, True)
-
-
-async def test_doctor_finds_what_is_wrong_with_a_server(tmp_path: Path) -> None:
+async def test_doctor_reports_faults_in_a_servers_config_state_and_interfaces(
+    tmp_path: Path,
+) -> None:
     config = tmp_path / "server.toml"
     config.write_text(CONFIG.format(folder=tmp_path))
     asked = ("--config", str(config), "--socket", str(tmp_path / "none.sock"))
@@ -257,7 +258,7 @@ async def test_doctor_finds_what_is_wrong_with_a_server(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("free_bytes", "verdict"), [(MIN_FREE_BYTES, "ok"), (MIN_FREE_BYTES - 1, "fail")]
 )
-async def test_doctor_judges_a_disk_like_status(
+async def test_doctor_uses_the_same_free_disk_threshold_as_status(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, free_bytes: int, verdict: str
 ) -> None:
     monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=free_bytes))
@@ -267,7 +268,9 @@ async def test_doctor_judges_a_disk_like_status(
     assert found["disk"]["verdict"] == verdict
 
 
-async def test_colours_and_hidden_keys(cluster: Cluster) -> None:
+async def test_wg_color_mode_colours_the_output_and_wg_hide_keys_hides_keys(
+    cluster: Cluster,
+) -> None:
     show = ("peer", "show", "a1")
     key = str(PublicKey(state_machine.key(1)))
     plain = await wgmap(cluster, *show)
@@ -281,7 +284,9 @@ async def test_colours_and_hidden_keys(cluster: Cluster) -> None:
 
 
 @pytest.mark.slow
-def test_the_web_ui_requires_the_printed_address(tmp_path: Path) -> None:
+def test_the_web_ui_proxy_requires_the_single_use_code_from_the_printed_link(
+    tmp_path: Path,
+) -> None:
     from support.processes.ui_proxy import opened  # noqa: PLC0415
 
     with opened(tmp_path) as proxy:
@@ -300,7 +305,9 @@ def test_the_web_ui_requires_the_printed_address(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("listen", "count"), [("[::]:9342", 1), ("127.0.0.1:9342", 0), ("/m", 0)])
-def test_doctor_probes_metrics_beyond_loopback(tmp_path: Path, listen: str, count: int) -> None:
+def test_doctor_probes_the_metrics_port_unless_it_listens_on_loopback(
+    tmp_path: Path, listen: str, count: int
+) -> None:
     path = tmp_path / "server.toml"
     path.write_text(CONFIG.format(folder=tmp_path) + f'[metrics]\nlisten = "{listen}"')
     own = Mock(endpoints=(), control_address="fd77::1", mesh_address="fd78::1")

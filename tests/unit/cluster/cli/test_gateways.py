@@ -29,10 +29,11 @@ from wgmap.protocol.shared_gateways import (
 )
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_agent.host.store import CONTROL_KEY, TRUST
-from wgmap_agent.tenants import files
+from wgmap_agent.shared_gateway import files
 from wgmap_cluster.admin import metrics
 from wgmap_cluster.admin.api import tenants
 from wgmap_cluster.admin.api.fields import format_key
+from wgmap_cluster.admin.feed import Feed
 from wgmap_cluster.admin.http import auth
 from wgmap_cluster.state.commands import Expire, Hold, SetPresence
 from wgmap_cluster.state.machine import Machine, digest
@@ -73,7 +74,7 @@ class Isp:
         return ended.err
 
     async def add_customer(self, name: str, options: str = "") -> str:
-        """Add a tenant, and return the file of its phone."""
+        """Add a tenant with one device, and return the device's WireGuard configuration."""
         await self.run(f"tenant add {name} --overlay 10.66.0.0/16 {options}")
         return await self.run(f"device add phone --tenant {name}")
 
@@ -86,7 +87,7 @@ class Isp:
         return ended
 
     async def add_signed_customer(self) -> str:
-        """Add acme as a signed tenant, and return the file of its phone."""
+        """Add acme as a signed tenant with one device, and return the device's configuration."""
         await self.run("tenant add acme --overlay 10.66.0.0/16")
         await self.sign(INIT)
         return (await self.sign("device add phone")).out
@@ -103,7 +104,7 @@ class Isp:
         return await self.opened.ask("POST", seat_path("edge", seat), self.tokens[seat], json=body)
 
     async def hold(self, tenant: int) -> None:
-        """Let the agent in seat 1 register, and take its group."""
+        """Register a tenant's agent in seat 1, so that it becomes its group's active member."""
         group, member, _ = self.state.managed_peers(tenant)
         register = state_machine.register(1, 1, text(member.spec.prefixes[0]), tenant=tenant)
         await self.opened.cluster.apply(replace(register, control_address=member.control_address))
@@ -142,7 +143,9 @@ def let_machines_fall_silent(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ClusterTime, "unix_time", lambda clock: unix_time(clock) + SILENCE_S)
 
 
-async def test_the_machines_derive_the_keys_that_the_first_device_has_enrolled(isp: Isp) -> None:
+async def test_gateway_machines_derive_the_keys_enrolled_with_a_tenants_first_device(
+    isp: Isp,
+) -> None:
     await isp.run("tenant add idle")
     files = {name: await isp.add_customer(name, "--max-peers 1") for name in ("acme", "globex")}
     listed = await isp.listed()
@@ -161,7 +164,9 @@ async def test_the_machines_derive_the_keys_that_the_first_device_has_enrolled(i
     assert "limited to 1 peers" in await isp.refusal("device add second --tenant acme")
 
 
-async def test_one_option_gives_and_takes_the_exit(isp: Isp) -> None:
+async def test_the_gateway_exit_option_enables_and_disables_a_tenants_internet_breakout(
+    isp: Isp,
+) -> None:
     await isp.add_customer("acme")
     assert "--gateway-exit" in await isp.refusal("device add laptop --tenant acme --exit")
     for option, has_exit in (("--gateway-exit", True), ("--no-gateway-exit", False)):
@@ -170,7 +175,7 @@ async def test_one_option_gives_and_takes_the_exit(isp: Isp) -> None:
         assert list(map(isp.state.is_exit, isp.state.managed_peers(1))) == [has_exit] * 3
 
 
-async def test_pairs_share_the_tenants_out_until_they_are_full(isp: Isp) -> None:
+async def test_tenants_are_spread_over_shared_gateways_until_these_are_full(isp: Isp) -> None:
     await isp.run(f"{ADD_WEST} --max-tenants 2")
     for name in "abc":
         await isp.add_customer(name)
@@ -184,7 +189,7 @@ async def test_pairs_share_the_tenants_out_until_they_are_full(isp: Isp) -> None
     assert "is full" in await isp.refusal("device add phone")
 
 
-async def test_a_tenant_with_a_gateway_of_its_own_is_not_placed(isp: Isp) -> None:
+async def test_a_tenant_with_its_own_gateway_is_not_placed_on_a_shared_gateway(isp: Isp) -> None:
     await isp.run(f"group add own --address 192.0.2.9 --prefix 10.66.9.0/24 --gateway-key {KEY}")
     assert "192.0.2.9:" in await isp.run("device add phone")
     assert not await isp.listed()
@@ -256,14 +261,14 @@ async def test_a_tenant_adds_its_first_device_but_cannot_touch_the_gateway(isp: 
         assert "belongs to a shared gateway" in answer["detail"]
 
 
-async def test_an_operator_widens_the_pool(isp: Isp) -> None:
+async def test_an_operator_can_widen_a_tenants_device_pool(isp: Isp) -> None:
     await isp.add_customer("acme", "--device-pool 10.66.128.0/24")
     await isp.run("group set edge --tenant acme --prefix 10.66.128.0/20")
     await isp.run("device add router --tenant acme --prefix 10.66.130.0/24")
     assert (await isp.listed())["acme"].resolvers == ("10.66.128.1",)
 
 
-async def test_the_list_needs_its_own_token_and_a_quorum(isp: Isp) -> None:
+async def test_a_gateways_tenant_list_requires_that_gateways_token_and_a_quorum(isp: Isp) -> None:
     await isp.run(ADD_WEST)
     await isp.add_customer("acme")
     async with isp.opened.session(isp.tokens[1]) as session:
@@ -284,7 +289,7 @@ async def test_the_list_needs_its_own_token_and_a_quorum(isp: Isp) -> None:
         assert await status_of(tenants_path("edge", 1)) == 503
 
 
-async def test_a_token_opens_only_its_own_seat_even_if_the_other_is_silent(
+async def test_a_seats_token_cannot_act_for_the_other_seat_even_if_that_is_silent(
     isp: Isp, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await isp.report(2)
@@ -304,7 +309,7 @@ async def test_a_seat_gets_a_new_token_only_after_the_old_one_is_revoked(isp: Is
     assert "gateway edge, seat 1" in await isp.run("token list")
 
 
-async def test_a_stolen_token_cannot_fill_a_total(isp: Isp) -> None:
+async def test_a_stolen_seat_token_cannot_saturate_a_tenants_usage_counter(isp: Isp) -> None:
     await isp.add_customer("acme")
     await isp.add_customer("bolt")
     listed = await isp.listed()
@@ -321,7 +326,7 @@ async def test_a_stolen_token_cannot_fill_a_total(isp: Isp) -> None:
     assert [row["exit_in"] for row in json.loads(await isp.run("usage --json"))] == [0, 10**9, 5]
 
 
-async def test_a_deletion_names_a_machine_that_keeps_the_tenant(
+async def test_tenant_delete_warns_of_a_gateway_machine_that_still_serves_the_tenant(
     isp: Isp, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tenants, "SEAT_WAIT_S", 0)
@@ -342,7 +347,7 @@ async def test_a_deletion_names_a_machine_that_keeps_the_tenant(
     assert "seat 2 of gateway edge a new token" in warning["fix"]
 
 
-async def test_a_deletion_names_a_machine_that_was_silent_before_it_got_the_tenant(
+async def test_tenant_delete_warns_of_a_machine_that_has_not_reported_since_the_placement(
     isp: Isp, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await isp.report(1)
@@ -352,7 +357,7 @@ async def test_a_deletion_names_a_machine_that_was_silent_before_it_got_the_tena
 
 
 @pytest.mark.parametrize("command", ["tenant set acme --gateway none", "tenant delete acme --yes"])
-async def test_a_tenant_without_devices_leaves_and_a_machine_that_keeps_it_is_named(
+async def test_taking_a_tenant_off_its_gateway_warns_of_a_machine_that_has_not_confirmed(
     isp: Isp, monkeypatch: pytest.MonkeyPatch, command: str
 ) -> None:
     await isp.add_customer("acme")
@@ -364,7 +369,7 @@ async def test_a_tenant_without_devices_leaves_and_a_machine_that_keeps_it_is_na
     assert "seat 1 of gateway edge has not confirmed" in ended.err
 
 
-async def test_a_deletion_after_a_restore_names_a_machine_that_keeps_the_tenant(
+async def test_tenant_delete_after_a_restore_warns_of_a_machine_that_still_serves_it(
     isp: Isp, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     await isp.add_customer("acme")
@@ -422,7 +427,7 @@ async def test_status_and_metrics_name_a_tenant_that_is_not_served(
     assert isp.series("machine_silent") == []
 
 
-async def test_a_gateway_with_tenants_and_no_active_machine_fails_the_check(
+async def test_status_check_fails_for_a_gateway_with_tenants_and_no_active_machine(
     isp: Isp, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def expect_outage(reasons: str) -> None:
@@ -434,7 +439,7 @@ async def test_a_gateway_with_tenants_and_no_active_machine_fails_the_check(
         status = json.loads(await isp.run("status --servers-only --json"))
         assert (status["problems"], status["warnings"][0]["what"]) == ([], what)
 
-    assert await isp.verdict() == HEALTHY  # Nobody needs the gateway yet.
+    assert await isp.verdict() == HEALTHY  # No tenant needs the gateway yet.
     await isp.add_customer("acme")
     await expect_outage("seat 1 has no machine; seat 2 has no machine")
     await isp.report(1)
@@ -453,7 +458,7 @@ async def test_a_gateway_with_tenants_and_no_active_machine_fails_the_check(
     assert await isp.verdict() == HEALTHY
 
 
-async def test_no_fault_of_a_gateways_only_tenant_fails_the_check(isp: Isp) -> None:
+async def test_faults_of_a_gateways_only_tenant_are_just_warnings_in_status_check(isp: Isp) -> None:
     async def expect_only_a_warning() -> None:
         assert any("does not serve tenant acme" in each for each in await isp.warnings())
         assert await isp.verdict() == HEALTHY
@@ -486,7 +491,7 @@ async def test_a_tenant_learns_of_its_outage_but_nothing_of_the_machines(isp: Is
 
 
 @pytest.mark.slow
-async def test_the_longest_report_of_a_full_gateway_fits_the_log(isp: Isp) -> None:
+async def test_the_largest_status_report_of_a_full_gateway_fits_into_the_raft_log(isp: Isp) -> None:
     cluster = isp.opened.cluster
     await isp.run(f"gateway set edge --max-tenants {SLOTS}")
     for number in range(1, SLOTS + 1):
@@ -498,7 +503,7 @@ async def test_the_longest_report_of_a_full_gateway_fits_the_log(isp: Isp) -> No
     assert len(await isp.warnings()) <= 10
 
 
-async def test_suspension_and_deletion_leave_nothing_behind(isp: Isp) -> None:
+async def test_suspending_and_deleting_a_tenant_frees_its_gateway_slot_and_rows(isp: Isp) -> None:
     def rows() -> list[object]:
         tables = isp.opened.cluster.machine.copies()
         kept = (row for table in tables for row in table if not isinstance(row, Audit | Event))
@@ -528,7 +533,9 @@ async def test_suspension_and_deletion_leave_nothing_behind(isp: Isp) -> None:
     assert successor.id != listed["acme"].id
 
 
-async def test_a_tenant_without_devices_moves_and_its_gateway_can_go(isp: Isp) -> None:
+async def test_a_tenant_without_devices_can_move_and_its_old_gateway_can_be_deleted(
+    isp: Isp,
+) -> None:
     await isp.report(1)
     await isp.add_customer("acme")
     await isp.hold(1)
@@ -544,7 +551,9 @@ async def test_a_tenant_without_devices_moves_and_its_gateway_can_go(isp: Isp) -
     assert "192.0.2.101:20000" in await isp.run("device add phone --tenant acme")
 
 
-async def test_a_snapshot_and_a_backup_keep_the_tenants_places(isp: Isp, tmp_path: Path) -> None:
+async def test_a_snapshot_and_a_backup_keep_the_tenants_gateway_slots(
+    isp: Isp, tmp_path: Path
+) -> None:
     await isp.add_customer("acme")
     await isp.report(1, acme="no memory")
     machine = isp.opened.cluster.machine
@@ -588,7 +597,9 @@ async def test_the_machines_derive_the_keys_that_the_signer_has_certified(isp: I
     await isp.sign("device add branch --prefix 10.66.130.0/24")
 
 
-async def test_a_lying_list_gets_neither_the_certified_keys_nor_their_slot(isp: Isp) -> None:
+async def test_a_forged_tenant_list_yields_neither_the_certified_keys_nor_their_slot(
+    isp: Isp,
+) -> None:
     await isp.add_signed_customer()
     true = (await isp.listed())["acme"]
     for signer in (b"", bytes(KEY)):
@@ -609,7 +620,9 @@ async def test_a_lying_list_gets_neither_the_certified_keys_nor_their_slot(isp: 
     assert files.certified_digest(files_of(unsigned)) != files.certified_digest(files_of(true))
 
 
-async def test_the_control_key_alone_does_not_yield_a_members_next_holder(isp: Isp) -> None:
+async def test_a_members_next_subject_key_cannot_be_derived_from_its_control_key_alone(
+    isp: Isp,
+) -> None:
     await isp.add_signed_customer()
     made = files_of((await isp.listed())["acme"])
     control_key = PrivateKey.parse(made[CONTROL_KEY]).reveal()  # A server has made it.
@@ -621,7 +634,7 @@ async def test_the_control_key_alone_does_not_yield_a_members_next_holder(isp: I
     assert trust.own_key_in(thief.prove(KEY)) != trust.own_key_in(member.prove(KEY))
 
 
-async def test_a_tenant_gains_nothing_by_copying_a_placement(isp: Isp) -> None:
+async def test_copying_another_tenants_placement_does_not_yield_its_keys(isp: Isp) -> None:
     await isp.add_signed_customer()
     acme = (await isp.listed())["acme"]
     await isp.run("tenant add evil --overlay 10.66.0.0/16")
@@ -659,7 +672,9 @@ async def test_a_tenant_gains_nothing_by_copying_a_placement(isp: Isp) -> None:
         files_of(replace(acme, members=(replace(acme.members[0], certificate=bytes(KEY)),)))
 
 
-async def test_a_tenant_leaves_its_gateway_before_it_gets_other_keys(isp: Isp) -> None:
+async def test_a_tenant_must_leave_its_shared_gateway_before_it_gets_new_signed_keys(
+    isp: Isp,
+) -> None:
     await isp.add_customer("acme")
     assert "--gateway none" in (await isp.sign(INIT, fails=True)).err
     assert "--gateway-key" in (await isp.sign("device add tablet", fails=True)).err
@@ -679,9 +694,27 @@ async def test_a_refused_deletion_leaves_a_member_in_the_ledger(isp: Isp) -> Non
     assert floor_of((await isp.listed())["acme"], 1) > 0
 
 
-async def test_only_a_typed_device_pool_is_signed(isp: Isp) -> None:
+async def test_only_a_device_pool_given_by_the_operator_is_signed(isp: Isp) -> None:
     option = "--device-pool 10.66.128.0/18"
     await isp.run(f"tenant add acme --overlay 10.66.0.0/16 {option}")
     assert option in (await isp.sign(INIT, fails=True)).err
     await isp.sign(f"{INIT} {option}")
     assert "10.66.191.253" in files_of((await isp.listed())["acme"])["identity.toml"]
+
+
+async def test_replayed_events_leave_out_the_gateways_peers_on_request(
+    isp: Isp, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("wgmap_cluster.admin.api.events.EVENTS_PER_CHUNK", 1)  # Some become empty.
+    start = Feed(isp.state, None).end()
+    await isp.add_customer("acme")
+
+    async def enrolled(*, hide_managed: bool) -> list[str]:
+        chunks = isp.opened.cluster.api.events.stream_events(
+            state_machine.ORIGIN, last_event_id=start, hide_managed=hide_managed
+        )
+        events = [json.loads(line) async for chunk in chunks for line in chunk.splitlines()]
+        return sorted(event["subject"] for event in events if event["event"] == "enrolled")
+
+    assert await enrolled(hide_managed=False) == ["edge", "edge-1", "edge-2", "phone"]
+    assert await enrolled(hide_managed=True) == ["phone"]

@@ -1,5 +1,7 @@
 """`--help` of every program explains each command and argument, and loads no slow module."""
 
+import re
+import shlex
 import subprocess
 import sys
 
@@ -9,7 +11,7 @@ import pytest
 import wgmap_agent.cli.main
 import wgmap_cluster.cli.main
 import wgmap_cluster.main
-from wgmap.cli.program import parameter_help, run, walk
+from wgmap.cli.program import Program, parameter_help, run, walk
 
 PROGRAMS = [
     wgmap_cluster.cli.main.program,
@@ -26,6 +28,67 @@ def test_every_command_and_argument_is_explained(program: click.Group) -> None:
         for usage, text in parameter_help(context):
             # click appends "[required]" and "[default: ...]" even to an empty text.
             assert text.partition("[")[0].strip(), f"{context.command_path} {usage}"
+
+
+@each_program
+def test_no_summary_is_cut_on_a_narrow_terminal(program: Program) -> None:
+    for context in walk(program):
+        if not isinstance(context.command, click.Group):
+            continue
+        context.terminal_width = 60
+        # Lines may break after a hyphen, so compare without any white space.
+        screen = "".join(context.get_help().split())
+        for command in context.command.commands.values():
+            summary = command.get_short_help_str()
+            assert re.search(r"[^.]\.$", summary), summary
+            assert ("".join(summary.split()) in screen) != command.hidden, summary
+
+
+@each_program
+def test_every_visible_command_is_in_exactly_one_help_section(program: Program) -> None:
+    listed = [name for names in program.sections.values() for name in names]
+    visible = [name for name, command in program.commands.items() if not command.hidden]
+    assert sorted([*listed, "completion", "manual"]) == sorted(visible)
+
+
+def test_commands_that_only_systemd_units_call_are_hidden_from_the_help() -> None:
+    hidden = {each.command_path for root in PROGRAMS for each in walk(root) if each.command.hidden}
+    assert hidden == {
+        f"wgmap-agent {name}" for name in ("supervise", "run-tenant", "exit-node guard")
+    }
+
+
+def parse(command_line: str) -> list[str]:
+    """Parse each call of our programs in a pipeline without running it; return the commands."""
+    programs = {program.name: program for program in PROGRAMS}
+    paths = []
+    for call in re.findall(r"\bwgmap[ -][^|<>]*", command_line.replace("\\\n", "")):
+        name, *words = shlex.split(call)
+        command: click.Command = programs[name]
+        while isinstance(command, click.Group):
+            name += f" {words[0]}"
+            command = command.commands[words.pop(0)]
+        command.make_context(name, words).close()
+        paths.append(name)
+    return paths
+
+
+@each_program
+def test_examples_parse_and_are_in_the_help_of_their_command(program: Program) -> None:
+    contexts = {context.command_path.partition(" ")[2]: context for context in walk(program)}
+    assert len(program.examples[""]) == 3
+    for path, examples in program.examples.items():
+        context = contexts[path]
+        called = [name for example in examples for name in parse(example.command_line)]
+        assert any(name.startswith(context.command_path) for name in called), path
+        for line in (line for example in examples for line in example.command_line.splitlines()):
+            assert f"    {line}\n" in context.get_help() + "\n"
+        assert max(map(len, context.get_help().splitlines()[1:])) <= 80, path
+
+
+def test_an_example_with_an_unknown_option_does_not_parse() -> None:
+    with pytest.raises(click.UsageError):
+        parse("wgmap invite | ssh web1 sudo wgmap-agent join --rout 10.66.50.0/24")
 
 
 @each_program

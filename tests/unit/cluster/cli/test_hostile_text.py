@@ -1,4 +1,4 @@
-"""A stolen server writes no control character and no QR code to the operator's terminal."""
+"""A compromised server cannot write control characters or a QR code to the operator's terminal."""
 
 import json
 from collections.abc import AsyncIterator
@@ -29,7 +29,7 @@ async def answering(socket: Path, status: int, body: object) -> AsyncIterator[No
 
 
 async def only_line(tmp_path: Path, command: str, status: int, body: object) -> str:
-    """Run a command against such an answer, and return the line that has the server's text."""
+    """Run a command against a forged API response, and return the line with the server's text."""
     socket = tmp_path / "stolen.sock"
     async with answering(socket, status, body):
         ended = await wgmap(None, *command.split(), WGMAP_SOCKET=str(socket))
@@ -48,7 +48,7 @@ async def only_line(tmp_path: Path, command: str, status: int, body: object) -> 
         ("peer delete a", 200, DELETED | {"warnings": [{"text": FORGERY}]}),
     ],
 )
-async def test_an_error_or_a_warning_is_one_line_without_a_picture(
+async def test_a_servers_error_or_warning_is_printed_as_one_ascii_line(
     tmp_path: Path, command: str, status: int, body: object
 ) -> None:
     line = await only_line(tmp_path, command, status, body)
@@ -61,7 +61,7 @@ async def test_an_error_or_a_warning_is_one_line_without_a_picture(
     ("command", "body"),
     [("peer delete a", DELETED | {"name": FORGERY}), ("events", {"event": FORGERY})],
 )
-async def test_a_value_in_an_answer_or_a_stream_stays_in_its_line(
+async def test_control_characters_in_api_responses_and_streams_are_escaped(
     tmp_path: Path, command: str, body: object
 ) -> None:
     assert r"\r\x1b[2K" in await only_line(tmp_path, command, 200, body)

@@ -36,7 +36,9 @@ async def test_an_invitation_has_three_servers_and_its_keys(cluster: Cluster) ->
     assert set(map(state_machine.address_of, keys)) == set(cluster.machine.state.invited)
 
 
-async def test_who_joined_is_listed_and_nobody_joins_after_a_withdrawal(cluster: Cluster) -> None:
+async def test_withdrawing_an_invitation_marks_it_withdrawn_and_lists_its_joined_hosts(
+    cluster: Cluster,
+) -> None:
     await wgmap(cluster, "invite", "--uses", "2")
     (invitation,) = cluster.machine.state.invitations
     await cluster.apply(Join(invitation, state_machine.key(1), "web1", state_machine.ORIGIN))
@@ -57,6 +59,8 @@ async def test_who_joined_is_listed_and_nobody_joins_after_a_withdrawal(cluster:
 
 
 @pytest.mark.parametrize("wrong", [("--valid", "soon"), ("--uses", "0"), ("a b",), ("{name}",)])
-async def test_wrong_values_end_with_2(cluster: Cluster, wrong: tuple[str, ...]) -> None:
+async def test_invite_with_invalid_values_exits_with_2(
+    cluster: Cluster, wrong: tuple[str, ...]
+) -> None:
     assert (await wgmap(cluster, "invite", *wrong)).code == 2
     assert not cluster.machine.state.invitations

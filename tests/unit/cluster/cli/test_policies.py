@@ -51,7 +51,9 @@ async def test_a_policy_is_applied_shown_audited_and_removed(cluster: Cluster) -
         assert words in audit
 
 
-async def test_only_a_first_policy_warns_of_resets(cluster: Cluster) -> None:
+async def test_only_the_first_policy_warns_that_tcp_connections_may_be_reset(
+    cluster: Cluster,
+) -> None:
     first = await with_file(cluster, "apply", DATABASE, "--yes")
     second = await with_file(cluster, "apply", rule("ssh", "web", "db", "tcp/22"), "--yes")
     assert (first.code, second.code) == (0, 0)
@@ -59,7 +61,7 @@ async def test_only_a_first_policy_warns_of_resets(cluster: Cluster) -> None:
     assert "reset" not in second.err
 
 
-async def test_a_bad_file_leaves_the_old_policy(cluster: Cluster) -> None:
+async def test_an_invalid_policy_file_leaves_the_old_policy_in_force(cluster: Cluster) -> None:
     await apply(cluster, DATABASE)
     bad = await with_file(cluster, "apply", DATABASE + rule("ssh", "a", "b", "22"), "--yes")
     assert bad.code != 0
@@ -67,7 +69,7 @@ async def test_a_bad_file_leaves_the_old_policy(cluster: Cluster) -> None:
     assert (await wgmap(cluster, "policy", "show")).out == DATABASE
 
 
-async def test_diff_names_the_pairs_in_contact_that_lose_something(cluster: Cluster) -> None:
+async def test_diff_lists_the_connected_peer_pairs_that_would_lose_access(cluster: Cluster) -> None:
     await apply(cluster, DATABASE + rule("visit", "guest", "db", "udp/1-9"))
     cluster.responders.tell(1, 2)
     cluster.responders.tell(2, 3)
@@ -84,7 +86,9 @@ async def test_diff_names_the_pairs_in_contact_that_lose_something(cluster: Clus
     assert "wbe" in warning
 
 
-async def test_a_key_in_same_that_no_peer_has_gets_a_warning(cluster: Cluster) -> None:
+async def test_a_rule_whose_same_field_names_an_unused_tag_key_gets_a_warning(
+    cluster: Cluster,
+) -> None:
     await cluster.apply(state_machine.set_peer(cluster.machine, "web1", tags=("owner=ada", "web")))
     known = rule("own", "web", "db", "*", same=["owner"])
     assert "`same`" not in (await with_file(cluster, "diff", known)).out
@@ -99,7 +103,9 @@ async def test_a_key_in_same_that_no_peer_has_gets_a_warning(cluster: Cluster) -
 CUT = "cuts web1 -> db1: loses icmp tcp/5432"
 
 
-async def test_a_change_of_tags_names_the_pairs_that_it_cuts_and_asks(cluster: Cluster) -> None:
+async def test_a_tag_change_lists_the_peer_pairs_that_lose_access_and_prompts(
+    cluster: Cluster,
+) -> None:
     await apply(cluster, DATABASE + rule("visit", "guest", "db", "icmp"))
     cluster.responders.tell(1, 2)
     cluster.responders.tell(2, 3)
@@ -125,7 +131,7 @@ async def test_the_tags_of_a_group_count_for_its_members(cluster: Cluster) -> No
     assert json.loads(ended.out)["tags"] == []
 
 
-async def test_a_tag_can_be_removed_although_the_comparison_fails(cluster: Cluster) -> None:
+async def test_a_tag_can_be_removed_even_if_the_acl_preview_fails(cluster: Cluster) -> None:
     await apply(cluster, DATABASE)
     cluster.responders.tell(1, 2)
     with patch.object(PolicyChildren, "run", side_effect=ConfigError("too costly")):
@@ -134,7 +140,7 @@ async def test_a_tag_can_be_removed_although_the_comparison_fails(cluster: Clust
     assert not cluster.machine.state.peers[1].spec.tags
 
 
-async def test_a_server_that_does_not_confirm_is_named(tmp_path: Path) -> None:
+async def test_policy_apply_names_an_unconfirmed_server_and_exits_with_3(tmp_path: Path) -> None:
     async with serving(tmp_path / "admin.sock", servers=3) as cluster:
         cluster.log.followers.remove("ms3")
         ended = await with_file(cluster, "apply", DATABASE, "--yes")
@@ -153,14 +159,16 @@ async def test_a_server_that_does_not_confirm_is_named(tmp_path: Path) -> None:
         ("guest1 db1:5432", 1, "database: guest1 lacks the tag web"),
     ],
 )
-async def test_why(cluster: Cluster, arguments: str, code: int, words: str) -> None:
+async def test_policy_why_explains_whether_a_connection_is_allowed(
+    cluster: Cluster, arguments: str, code: int, words: str
+) -> None:
     await apply(cluster, DATABASE)
     ended = await wgmap(cluster, "policy", "why", *arguments.split())
     assert ended.code == code
     assert words in ended.out
 
 
-async def test_why_excepts_a_router_from_its_network_unless_a_rule_names_its_address(
+async def test_policy_why_notes_that_a_lan_rule_excludes_the_routers_own_address(
     cluster: Cluster,
 ) -> None:
     assert (await wgmap(cluster, "peer", "set", "db1", "--route", "10.66.7.0/24")).code == 0
@@ -173,7 +181,7 @@ async def test_why_excepts_a_router_from_its_network_unless_a_rule_names_its_add
     assert ended.out.strip() == "allowed by lan, ssh"
 
 
-async def test_trace_names_the_nearest_rule(cluster: Cluster) -> None:
+async def test_trace_of_a_denied_connection_names_the_nearest_acl_rule(cluster: Cluster) -> None:
     await apply(cluster, DATABASE)
     for number in (2, 3):
         await cluster.apply(state_machine.register(number, 1, f"10.66.{number}.1/32"))
@@ -185,7 +193,7 @@ async def test_trace_names_the_nearest_rule(cluster: Cluster) -> None:
     ("destination", "eid", "is_allowed"),
     [("db1", "10.66.2.1", True), ("10.66.7.0/24", "10.66.7.0/24", False)],
 )
-async def test_trace_judges_a_router_and_its_network(
+async def test_trace_evaluates_the_acl_for_a_router_and_for_its_lan(
     cluster: Cluster, destination: str, eid: str, is_allowed: bool
 ) -> None:
     await apply(cluster, DATABASE)

@@ -25,7 +25,6 @@ COMMANDS = {
     "status": ("", "waiting for the server"),
     "resolve": ("10.66.1.1", "waiting for the server"),
     "trace": ("10.66.1.1", "waiting for the server"),
-    "test-alert": ("", "waiting for the server"),
     "usage": ("", "waiting for the server"),
     "audit": ("", "waiting for the server"),
     "events": ("--follow", "waiting for events"),
@@ -109,7 +108,7 @@ def peers(count: int) -> str:
     )
 
 
-def test_every_command_is_looked_at() -> None:
+def test_the_progress_tests_cover_every_command() -> None:
     commands = {
         context.command_path.removeprefix("wgmap ")
         for context in walk(cli_main.program)
@@ -119,7 +118,7 @@ def test_every_command_is_looked_at() -> None:
 
 
 @pytest.mark.slow
-async def test_each_command_says_what_it_waits_for_and_leaves_nothing(
+async def test_each_waiting_command_shows_a_progress_line_and_erases_it(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     backup = tmp_path / "backup"
@@ -156,7 +155,9 @@ async def test_each_command_says_what_it_waits_for_and_leaves_nothing(
 
 
 @pytest.mark.slow
-async def test_what_is_said_to_programs_is_not_touched(cluster: Cluster, tmp_path: Path) -> None:
+async def test_the_progress_line_does_not_affect_json_on_stdout(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     file = tmp_path / "peers"
     file.write_text(peers(900))
     cluster.log.gate.clear()
@@ -170,13 +171,13 @@ async def test_what_is_said_to_programs_is_not_touched(cluster: Cluster, tmp_pat
         assert shown.left == ""
 
 
-async def test_what_is_quick_draws_nothing(cluster: Cluster) -> None:
+async def test_a_quick_command_draws_no_progress_line(cluster: Cluster) -> None:
     async with terminal("wgmap", "--socket", str(cluster.socket), "peer", "list") as shown:
         code, _ = await shown.ends()
         assert (code, shown.text) == (0, "")
 
 
-async def test_a_warning_is_on_a_line_of_its_own(cluster: Cluster) -> None:
+async def test_a_warning_does_not_share_a_line_with_the_progress_text(cluster: Cluster) -> None:
     cluster.log.followers.discard("ms3")
     async with terminal(
         "wgmap", "--socket", str(cluster.socket), "peer", "revoke", "a1", columns=40
@@ -187,7 +188,9 @@ async def test_a_warning_is_on_a_line_of_its_own(cluster: Cluster) -> None:
 
 
 @pytest.mark.slow
-async def test_what_is_longer_than_the_line_is_cut(cluster: Cluster, tmp_path: Path) -> None:
+async def test_the_progress_line_is_truncated_to_the_terminal_width(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     file = tmp_path / "peers"
     file.write_text(peers(1))
     cluster.log.gate.clear()
@@ -202,7 +205,9 @@ async def test_what_is_longer_than_the_line_is_cut(cluster: Cluster, tmp_path: P
 
 @pytest.mark.slow
 @pytest.mark.parametrize("where", ["pipe", "dumb"])
-async def test_elsewhere_nothing_is_drawn(cluster: Cluster, tmp_path: Path, where: str) -> None:
+async def test_no_progress_line_is_drawn_on_a_pipe_or_a_dumb_terminal(
+    cluster: Cluster, tmp_path: Path, where: str
+) -> None:
     file = tmp_path / "peers"
     file.write_text(peers(1))
     cluster.log.gate.clear()
@@ -225,7 +230,7 @@ async def test_elsewhere_nothing_is_drawn(cluster: Cluster, tmp_path: Path, wher
     await waiting
 
 
-async def test_with_its_standard_error_shut_a_command_works(cluster: Cluster) -> None:
+async def test_a_command_works_with_stderr_closed(cluster: Cluster) -> None:
     process = await asyncio.create_subprocess_exec(
         "sh",
         "-c",
@@ -248,7 +253,7 @@ async def test_with_its_standard_error_shut_a_command_works(cluster: Cluster) ->
         (("wgmap-agent", "trace", "10.66.1.1", "--socket", "SOCKET"), "waiting for the agent"),
     ],
 )
-async def test_an_agent_is_waited_for_in_the_same_way(
+async def test_waiting_for_an_agents_socket_also_shows_a_progress_line(
     tmp_path: Path, command: tuple[str, ...], text: str
 ) -> None:
     path = str(tmp_path / "agent.sock")

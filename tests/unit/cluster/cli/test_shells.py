@@ -40,7 +40,9 @@ def output(*argv: str | Path, cwd: Path) -> str:
         ("wgmap-server check-s", "check-state"),
     ],
 )
-def test_completion(shell: str, line: str, expected: str, tmp_path: Path) -> None:
+def test_tab_completion_works_in_each_shell(
+    shell: str, line: str, expected: str, tmp_path: Path
+) -> None:
     program = line.split(maxsplit=1)[0]
     script = output(WGMAP.with_name(program), "completion", shell, cwd=tmp_path)
     (tmp_path / f"_{program}").write_text(script)
@@ -57,7 +59,9 @@ def test_completion(shell: str, line: str, expected: str, tmp_path: Path) -> Non
         ("wgmap-server", "--config FILE"),
     ],
 )
-def test_manual_page(program: str, expected: str, tmp_path: Path) -> None:
+def test_each_programs_manual_page_renders_with_groff(
+    program: str, expected: str, tmp_path: Path
+) -> None:
     (tmp_path / "manual").write_text(output(WGMAP.with_name(program), "manual", cwd=tmp_path))
     page = output("groff", "-man", "-ww", "-Tascii", "-P-cbou", "manual", cwd=tmp_path)
     text = " ".join(page.split())  # groff justifies the lines.

@@ -1,4 +1,4 @@
-"""The commands with $WGMAP_TRUST, against a real API: honest, lying, restored, and with SIGKILL."""
+"""The commands with $WGMAP_TRUST: with honest, compromised and restored servers, and SIGKILL."""
 
 import asyncio
 import fcntl
@@ -24,8 +24,8 @@ from wgmap.errors import ConflictError, UnavailableError
 from wgmap.protocol import joining, trust
 from wgmap.protocol.trust import Certificate, Credentials
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster.cli import renewal
-from wgmap_cluster.cli.signing import unix_time
+from wgmap_cluster.cli.trust import renewal
+from wgmap_cluster.cli.trust.signing import unix_time
 from wgmap_cluster.signing import directory
 from wgmap_cluster.state.commands import Join
 from wgmap_cluster.state.prefixes import text
@@ -41,7 +41,7 @@ CONTROL_KEYS = map(state_machine.key, itertools.count(1000))
 
 
 class Operator:
-    """A person with a signing directory."""
+    """An operator who runs ``wgmap`` with a signing directory (the tenant's CA)."""
 
     def __init__(self, cluster: Cluster, path: Path) -> None:
         self.cluster = cluster
@@ -95,7 +95,7 @@ class Operator:
         return list(map(text, self.certificate(name).prefixes))
 
     async def in_children(self, mode: str, *commands: str) -> list[int]:
-        """Return the exit codes from ``signers.py``."""
+        """Run commands in child processes through ``signers.py``, and return their exit codes."""
         program = Path(state_machine.__file__).parents[1] / "processes/signers.py"
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-P", str(program), mode, *commands),
@@ -116,7 +116,7 @@ async def operator(tmp_path: Path) -> AsyncIterator[Operator]:
 
 
 def lie(monkeypatch: pytest.MonkeyPatch, falsify: Callable[[dict[str, Any]], object]) -> None:
-    """Let a thief edit every object that the API returns, alone or in a list."""
+    """Simulate a compromised server that edits every object in the API's responses."""
 
     def falsified(request: Callable[..., Any]) -> Callable[..., Any]:
         def answer(*arguments: Any) -> Any:
@@ -137,7 +137,9 @@ def lie(monkeypatch: pytest.MonkeyPatch, falsify: Callable[[dict[str, Any]], obj
 @pytest.mark.parametrize(
     "end", ["peer delete branch", "peer revoke branch", "peer set branch --no-routes"]
 )
-async def test_the_members_certificates_follow_a_site(operator: Operator, end: str) -> None:
+async def test_gateway_members_certificates_are_updated_when_a_devices_lan_changes(
+    operator: Operator, end: str
+) -> None:
     def certified() -> list[str]:
         return list(map(text, operator.certificate("gw1").pools))
 
@@ -154,7 +156,7 @@ async def test_the_members_certificates_follow_a_site(operator: Operator, end: s
     assert certified() == ["10.66.128.0/24"]
 
 
-async def test_a_directory_follows_its_renamed_tenant_and_signs_for_no_namesake(
+async def test_a_signing_key_stays_with_its_renamed_tenant_not_with_the_old_name(
     operator: Operator, tmp_path: Path
 ) -> None:
     acme = Operator(operator.cluster, tmp_path / "acme")
@@ -170,7 +172,7 @@ async def test_a_directory_follows_its_renamed_tenant_and_signs_for_no_namesake(
     await acme.run("invite shop")
 
 
-async def test_each_change_of_an_identity_is_signed(operator: Operator) -> None:
+async def test_each_change_of_a_peers_identity_issues_a_new_certificate(operator: Operator) -> None:
     credentials = await operator.join("a --tag customer=1")
     assert operator.certificate("a").holder == trust.public_key(credentials.secret)
     assert operator.certificate("a").fence == "1"
@@ -194,7 +196,7 @@ async def test_each_change_of_an_identity_is_signed(operator: Operator) -> None:
     assert after == replace(before, holder=holder, serial=after.serial)
 
 
-async def test_refusals_give_their_reasons(operator: Operator) -> None:
+async def test_each_rejected_signing_command_names_the_reason(operator: Operator) -> None:
     await operator.run(ADD_GROUP)
     await operator.join("a --group access")
     await operator.join("b")
@@ -231,7 +233,9 @@ async def test_refusals_give_their_reasons(operator: Operator) -> None:
     assert "restore it" in await operator.refusal("invite x")
 
 
-async def test_a_changeover_signs_only_typed_values(operator: Operator) -> None:
+async def test_converting_an_unsigned_tenant_signs_only_values_given_by_the_operator(
+    operator: Operator,
+) -> None:
     await operator.run_without_key(ADD_GROUP)
     await operator.run_without_key(f"device add phone --key {key(5)}")
     settings = "--prefix 10.66.0.7/32 --group access --tag customer=1"
@@ -259,10 +263,10 @@ async def test_an_open_invitation_outlives_renewals(operator: Operator) -> None:
     assert operator.certificate("a").floor == invited.serial
 
 
-# A lying server.
+# A compromised server.
 
 
-async def test_no_value_of_a_server_is_signed(
+async def test_values_forged_by_a_server_never_enter_a_certificate(
     operator: Operator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await operator.run(ADD_GROUP)
@@ -278,7 +282,7 @@ async def test_no_value_of_a_server_is_signed(
     assert after == replace(before, holder=after.holder, serial=after.serial, floor=after.floor)
 
 
-async def test_later_settings_must_be_typed(
+async def test_changed_tenant_settings_are_signed_only_if_the_operator_gives_them(
     operator: Operator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await operator.join("a")
@@ -314,7 +318,9 @@ async def test_half_failed_renewals_leave_each_host_a_valid_certificate_at_the_s
     assert (await operator.run("trust renew"))["renewed"] == 2
 
 
-async def test_a_refusal_keeps_no_certificate_alive(operator: Operator) -> None:
+async def test_a_certificate_that_a_server_refuses_but_keeps_is_invalid_after_two_renewals(
+    operator: Operator,
+) -> None:
     await operator.join("m")
     await operator.join("stolen")
     stolen = operator.certificate("stolen")
@@ -375,7 +381,7 @@ async def test_a_renewal_names_the_hosts_whose_invitations_stay_valid(operator: 
 @pytest.mark.parametrize(
     "command", ["invite db", "device add phone", "group add pair --prefix 10.66.8.0/24"]
 )
-async def test_the_name_of_a_hidden_peer_is_refused_until_its_deletion(
+async def test_the_name_of_a_peer_that_a_server_hides_cannot_be_reused_until_deleted(
     operator: Operator, command: str
 ) -> None:
     await operator.run(ADD_GROUP)
@@ -394,7 +400,7 @@ async def test_the_name_of_a_hidden_peer_is_refused_until_its_deletion(
 
 
 @pytest.mark.parametrize("command", ["peer revoke a", "peer delete a", "group delete access"])
-async def test_the_ledger_ends_a_peer_although_no_server_answers(
+async def test_a_peer_is_removed_from_the_ledger_even_if_no_server_answers(
     operator: Operator, monkeypatch: pytest.MonkeyPatch, command: str
 ) -> None:
     await operator.run(ADD_GROUP)
@@ -408,7 +414,7 @@ async def test_the_ledger_ends_a_peer_although_no_server_answers(
 
 @pytest.mark.parametrize("command", ["device add tablet", "device rekey phone"])
 @pytest.mark.parametrize("rows", [["#.#"] * 50, ["#." * 900] * 3], ids=["many", "long"])
-async def test_warnings_have_too_few_rows_for_a_qr_code(
+async def test_a_servers_warnings_are_limited_to_too_few_rows_to_fake_a_qr_code(
     operator: Operator, monkeypatch: pytest.MonkeyPatch, command: str, rows: list[str]
 ) -> None:
     await operator.run(ADD_GROUP)
@@ -446,7 +452,7 @@ async def test_a_renewal_fails_and_names_a_host_whose_certificate_is_withheld(
     assert "web is not renewed" in ended.err
 
 
-async def test_each_command_that_takes_a_right_says_that_the_former_certificate_holds(
+async def test_each_command_that_removes_a_right_warns_that_the_old_certificate_is_valid(
     operator: Operator,
 ) -> None:
     await operator.run(ADD_GROUP)
@@ -477,7 +483,7 @@ async def test_each_command_that_takes_a_right_says_that_the_former_certificate_
         assert [str(subject) in line for line in reminders] == [True] * bool(subject), command
 
 
-async def test_the_repetition_of_an_interrupted_change_asks_for_renewals(
+async def test_repeating_an_interrupted_change_still_warns_of_the_old_certificate(
     operator: Operator,
 ) -> None:
     await operator.join("a")
@@ -497,7 +503,7 @@ async def test_a_server_cannot_prolong_an_invitation(
     assert (await operator.run("trust renew --yes"))["forgotten"] == ["late"]
 
 
-async def test_a_file_has_the_values_of_the_ledger(
+async def test_a_devices_config_uses_the_ledgers_values_instead_of_the_servers(
     operator: Operator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await operator.run(ADD_GROUP)
@@ -530,7 +536,9 @@ async def test_a_file_has_the_values_of_the_ledger(
 
 
 @pytest.mark.parametrize("has_backup", [True, False])
-async def test_a_restored_ledger_cuts_nobody_off(operator: Operator, has_backup: bool) -> None:
+async def test_renewal_from_a_restored_ledger_keeps_all_peers_certificates_valid(
+    operator: Operator, has_backup: bool
+) -> None:
     ledger = operator.path / directory.LEDGER
     await operator.run(ADD_GROUP)
     await operator.run("device add phone")
@@ -580,7 +588,7 @@ async def test_a_restored_cluster_gets_the_ledgers_values(
 
 
 async def renew_with_proof(operator: Operator, host: trust.Trust) -> bool:
-    """Renew while the servers show a host's proof, and return whether it takes the result."""
+    """Renew while the servers show a host's proof; return whether it accepts the certificate."""
     proof = b64encode(host.prove(state_machine.key(1))).decode()
     with pytest.MonkeyPatch.context() as patch:
         lie(patch, methodcaller("update", proof=proof, data_key=key(1)))
@@ -621,7 +629,7 @@ async def test_a_renewal_takes_no_key_from_a_used_invitation_or_a_replaced_host(
     assert operator.certificate("a").first_holder == trust.public_key(successor.credentials.secret)
 
 
-async def test_other_signers_wait_while_a_certificate_is_under_way(
+async def test_the_signing_directory_is_locked_while_a_certificate_is_uploaded(
     operator: Operator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     change = Client.change
@@ -640,7 +648,7 @@ async def test_other_signers_wait_while_a_certificate_is_under_way(
 
 
 @pytest.mark.slow
-async def test_signers_at_once_give_no_address_twice(operator: Operator) -> None:
+async def test_concurrent_signers_never_assign_the_same_address_twice(operator: Operator) -> None:
     await operator.run(ADD_GROUP)
     await operator.join("a")
     commands = [f"device add d{number}" for number in range(4)]
@@ -655,7 +663,7 @@ async def test_signers_at_once_give_no_address_twice(operator: Operator) -> None
 
 
 @pytest.mark.slow
-async def test_a_signer_is_killed_at_each_step(operator: Operator) -> None:
+async def test_signing_commands_recover_from_sigkill_at_every_step(operator: Operator) -> None:
     shutil.rmtree(operator.path)
     commands = "trust init", ADD_GROUP, "group set access --prefix 10.66.128.0/23", "trust renew"
     codes = await operator.in_children("killed", *commands, "invite a")

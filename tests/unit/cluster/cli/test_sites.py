@@ -10,11 +10,11 @@ import pytest
 
 from support.builders import state_machine
 from support.builders.admin_cluster import Cluster, Ended, serving, wgmap
-from support.builders.signed_host import OVERLAY, Follower, packed
+from support.builders.signed_host import OVERLAY, AssignedHost, packed
 from support.documents import pages
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster import agent_config
 from wgmap_cluster.admin import site_warnings
+from wgmap_cluster.peer_config import agent_config
 from wgmap_cluster.state.commands import RecordReports
 from wgmap_cluster.state.rows import HostReport
 
@@ -49,10 +49,10 @@ async def report(cluster: Cluster, name: str, refusal: str) -> None:
     await cluster.apply(RecordReports(((peer.control_address, sent),)))
 
 
-async def test_the_guides_commands_work_at_a_shared_gateway(
+async def test_the_stock_router_guides_commands_work_on_a_shared_gateway(
     cluster: Cluster, tmp_path: Path
 ) -> None:
-    guide = pages.read("stock-routers")
+    guide = pages.read("customers/stock-routers")
     policy = tmp_path / "policy.toml"
     policy.write_text(re.findall(r"```toml\n(.*?)```", guide, re.DOTALL)[0])
     await run(cluster, f"gateway add edge --address 192.0.2.100 --key {KEY}")
@@ -67,7 +67,9 @@ async def test_the_guides_commands_work_at_a_shared_gateway(
     await run(cluster, f"group set {group['name']} --tenant acme --prefix 10.66.128.0/17")
 
 
-async def test_a_refusal_prints_the_command_that_extends_the_overlay(cluster: Cluster) -> None:
+async def test_a_route_outside_the_overlay_is_rejected_with_the_command_to_extend_it(
+    cluster: Cluster,
+) -> None:
     await add_group(cluster)
     await run(cluster, "device add phone")
     refused = await wgmap(cluster, "device", "add", "branch", "--route", LAN)
@@ -83,7 +85,7 @@ async def test_a_refusal_prints_the_command_that_extends_the_overlay(cluster: Cl
     assert (group["prefixes"], group["sites"]) == (["10.66.128.0/24", "10.66.128.1/32"], [LAN])
 
 
-async def test_members_and_hosts_that_refuse_are_named_but_not_quoted(
+async def test_warnings_name_hosts_that_refuse_a_site_without_quoting_their_text(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(site_warnings, "REPORT_WAIT_S", 0)
@@ -94,7 +96,7 @@ async def test_members_and_hosts_that_refuse_are_named_but_not_quoted(
     await cluster.apply(state_machine.register(1, 1, "10.66.1.1/32"))
     await run(cluster, "peer set gw1 --group access")
     await report(cluster, "gw1", "")
-    home = Follower(None)  # The servers must recognize the words of a real agent.
+    home = AssignedHost(None)  # The servers must recognize the words of a real agent.
     home.assign(ip_network(LAN), overlay=packed(*OVERLAY, "192.168.0.0/16"))
     await report(cluster, "home", f"{home.assignments.report.refusal} [Peer]")
     warnings = (await run(cluster, f"device add branch --route {LAN}")).err

@@ -1,4 +1,4 @@
-"""`wgmap` for an ISP: tenants, tokens, `--server`, questions, and the words of errors."""
+"""`wgmap` for an ISP: tenants, tokens, `--server`, confirmation prompts and error messages."""
 
 import asyncio
 import io
@@ -23,7 +23,7 @@ from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin.api import tenants
 from wgmap_cluster.admin.api.root import AdminApi
 from wgmap_cluster.admin.http.server import AdminServer
-from wgmap_cluster.agent_config import assignment
+from wgmap_cluster.peer_config.agent_config import assignment
 from wgmap_cluster.state.commands import DeleteTenant, RecordReports, SuspendTenant
 from wgmap_cluster.state.rows import HostReport, Role
 
@@ -45,13 +45,15 @@ async def opened(tmp_path: Path) -> AsyncIterator[Opened]:
         yield made
 
 
-async def remote(folder: Path, token: str, servers: str, command: str) -> Ended:
-    """Run a command over TLS, and trust the certificate in ``folder``."""
-    options = "--server", servers, "--ca", str(folder / "tls.crt")
+async def remote(directory: Path, token: str, servers: str, command: str) -> Ended:
+    """Run a command over TLS, and trust the certificate in ``directory``."""
+    options = "--server", servers, "--ca", str(directory / "tls.crt")
     return await wgmap(None, *options, *command.split(), WGMAP_TOKEN=token)
 
 
-async def test_a_tenant_from_its_order_to_its_cancellation(opened: Opened, tmp_path: Path) -> None:
+async def test_a_tenants_whole_lifecycle_works_over_the_remote_api(
+    opened: Opened, tmp_path: Path
+) -> None:
     async def run(token: str, command: str) -> str:
         ended = await remote(tmp_path, token, opened.url, command)
         assert ended.code == 0, (command, ended.err)
@@ -78,7 +80,9 @@ async def test_a_tenant_from_its_order_to_its_cancellation(opened: Opened, tmp_p
     assert (list(state.peers), state.tenants, state.invitations) == ([1], {}, {})
 
 
-async def test_the_next_page_has_the_namesakes_of_later_tenants(cluster: Cluster) -> None:
+async def test_pagination_does_not_skip_peers_with_the_same_name_in_later_tenants(
+    cluster: Cluster,
+) -> None:
     await cluster.set_tenant(7)
     await cluster.apply(state_machine.enrol("a1", 2, "10.66.1.1/32", tenant=7))
     first = await wgmap(cluster, "peer", "list", "--limit", "1")
@@ -87,7 +91,9 @@ async def test_the_next_page_has_the_namesakes_of_later_tenants(cluster: Cluster
     assert [peer["tenant"] for peer in json.loads(second.out)] == ["t7"]
 
 
-async def test_an_instance_id_can_be_chosen_but_selects_no_tenant(cluster: Cluster) -> None:
+async def test_an_instance_id_can_be_chosen_but_cannot_replace_a_tenants_name(
+    cluster: Cluster,
+) -> None:
     for _ in range(2):
         assert (await wgmap(cluster, "tenant", "add", "acme", "--instance-id", "7")).code == 0
     assert re.search(r"instance ID:? +7\n", (await wgmap(cluster, "tenant", "show", "acme")).out)
@@ -108,7 +114,7 @@ async def test_the_audit_trail_keeps_the_name_of_a_deleted_tenant(cluster: Clust
     assert [row["tenant"] for row in rows[-3:]] == ["acme", "acme", "blue"]
 
 
-async def test_a_request_goes_to_the_first_server_that_serves_it(
+async def test_a_request_fails_over_to_the_first_server_that_can_serve_it(
     opened: Opened, tmp_path: Path
 ) -> None:
     """The second server has the same state, but its answers from the log get lost."""
@@ -135,7 +141,7 @@ async def test_a_request_goes_to_the_first_server_that_serves_it(
     assert not cluster.machine.state.peers
 
 
-async def test_errors_of_a_remote_call_say_what_to_do(opened: Opened, tmp_path: Path) -> None:
+async def test_errors_of_remote_api_calls_include_advice(opened: Opened, tmp_path: Path) -> None:
     url = opened.url
     good = opened.tokens["read"]
     trust = f"--ca {tmp_path}/tls.crt"
@@ -160,7 +166,7 @@ async def test_errors_of_a_remote_call_say_what_to_do(opened: Opened, tmp_path: 
 
 
 class Keyboard(io.StringIO):
-    """Standard input on a terminal."""
+    """A fake standard input that acts as a terminal."""
 
     def isatty(self) -> bool:
         return True
@@ -177,7 +183,7 @@ class Keyboard(io.StringIO):
         (None, "", "", False, True),  # It is closed.
     ],
 )
-async def test_a_final_change_asks_first_only_on_a_terminal(
+async def test_an_irreversible_change_prompts_for_confirmation_only_on_a_terminal(
     cluster: Cluster,
     command: str,
     stdin: type[io.StringIO] | None,
@@ -217,7 +223,9 @@ ERRORS = {
 }
 
 
-async def test_errors_name_our_options_and_have_no_words_of_a_library(cluster: Cluster) -> None:
+async def test_validation_errors_name_cli_options_and_contain_no_pydantic_wording(
+    cluster: Cluster,
+) -> None:
     for command, text in ERRORS.items():
         ended = await wgmap(cluster, *shlex.split(command))
         assert (ended.code, text in ended.err) == (2, True), (command, ended.err)
@@ -244,6 +252,8 @@ async def test_a_tenant_sees_a_suspension_and_cannot_undo_it(opened: Opened) -> 
     assert re.search(r"acme .* suspended", (await wgmap(cluster, "tenant", "list")).out)
     assert (await opened.ask("GET", "/v1/tenants/acme", token))[1]["state"] == "suspended"
     assert (await opened.ask("GET", "/v1/fleet", token))[1]["suspended"] == 1
+    _, refusal = await opened.ask("POST", "/v1/tenants/acme/resume", token, json={})
+    assert refusal["detail"].startswith("only the cluster's operators can do this, so ask your")
     for path in ("/v1/tenants/acme/resume", "/v1/peers/h2/revoke"):
         assert (await opened.ask("POST", path, token, json={}))[0] == 403
 
@@ -256,7 +266,7 @@ async def test_a_tenant_sees_a_suspension_and_cannot_undo_it(opened: Opened) -> 
 async def test_hosts_are_deleted_only_after_they_have_closed_their_tunnels(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tenants, "PATIENCE_S", math.inf)
+    monkeypatch.setattr(tenants, "IDLE_WAIT_S", math.inf)
     await add_acme(cluster)
     state = cluster.machine.state
     deletion = asyncio.create_task(
@@ -272,7 +282,7 @@ async def test_hosts_are_deleted_only_after_they_have_closed_their_tunnels(
 async def test_an_interrupted_deletion_is_finished_although_hosts_are_silent(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tenants, "PATIENCE_S", 0.0)
+    monkeypatch.setattr(tenants, "IDLE_WAIT_S", 0.0)
     await add_acme(cluster, hosts=3)
     await cluster.apply(SuspendTenant(7, True, state_machine.ORIGIN))
     await cluster.apply(DeleteTenant(7, state_machine.ORIGIN, with_peers=True, max_rows=1))

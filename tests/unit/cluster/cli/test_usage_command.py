@@ -38,6 +38,12 @@ def new_key() -> str:
     return str(PrivateKey.generate().public)
 
 
+async def test_usage_prints_billing_advice_except_with_json(cluster: Cluster) -> None:
+    assert "bill GATEWAY and RELAY" in (await wgmap(cluster, "usage")).err
+    assert "do not bill" in (await wgmap(cluster, "usage", "--devices")).err
+    assert not (await wgmap(cluster, "usage", "--json")).err
+
+
 async def test_the_table_the_json_and_the_metric_agree(cluster: Cluster) -> None:
     await cluster.apply(RecordUsage("ms1", (Reading(7, b"", Traffic(2048, 2, 3, 4, 5, 6, 7, 8)),)))
     lines = (await wgmap(cluster, "usage")).out.splitlines()
@@ -52,7 +58,9 @@ async def test_the_table_the_json_and_the_metric_agree(cluster: Cluster) -> None
     assert {"{path}_{direction}".format(**sample.labels): sample.value for sample in samples} == row
 
 
-async def test_only_the_machines_of_its_gateway_add_to_a_tenant(cluster: Cluster) -> None:
+async def test_only_the_machines_of_a_tenants_own_gateway_can_add_to_its_usage(
+    cluster: Cluster,
+) -> None:
     async def post(path: str, **body: object) -> None:
         await asyncio.to_thread(Client(cluster.socket).change, "POST", f"/v1/{path}", body)
 
@@ -76,7 +84,7 @@ async def test_only_the_machines_of_its_gateway_add_to_a_tenant(cluster: Cluster
     assert [row[field] for field in counts] == [2, 4, 6, 8, 10, 12]
 
 
-async def test_a_seat_has_a_share_of_the_log(
+async def test_reports_of_a_gateway_machine_are_rate_limited_per_seat(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def post(path: str, **body: object) -> None:
@@ -86,7 +94,7 @@ async def test_a_seat_has_a_share_of_the_log(
     await post("devices", name="phone", tenant="acme", key=new_key())
     placement = cluster.machine.state.tenants[7].placement
     assert placement is not None
-    monkeypatch.setattr(log_share, "ENTRY_PRICE", 10**6)
+    monkeypatch.setattr(log_share, "ENTRY_COST", 10**6)
     handlers = Gateways(
         cluster.machine, cluster.log, Executor("ms1", cluster.machine, cluster.log).execute
     )
@@ -101,7 +109,7 @@ async def test_a_seat_has_a_share_of_the_log(
     await report(2, "first")
 
 
-async def test_a_device_has_the_newest_report_that_any_server_knows(cluster: Cluster) -> None:
+async def test_device_usage_shows_the_newest_report_from_any_server(cluster: Cluster) -> None:
     await cluster.apply(groups.add(groups.group("access", "10.66.128.0/24")))
     await cluster.apply(groups.add(groups.member("gw1", 2, "10.66.0.1/32")))
     await cluster.apply(groups.add(groups.device("phone", 3, "10.66.128.3/32")))

@@ -33,7 +33,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
 # ------------------------------------------------------------------------------------ peer add
 
 
-async def test_peer_add_prints_an_identity_that_the_agent_takes(cluster: Cluster) -> None:
+async def test_peer_add_prints_an_identity_file_that_the_agent_accepts(cluster: Cluster) -> None:
     ended = await wgmap(cluster, *ADD_KEY)
     assert (ended.code, ended.err) == (0, "")
 
@@ -58,11 +58,11 @@ async def test_peer_outside_the_overlay_is_refused(cluster: Cluster) -> None:
     assert (ended.code, "wgmap tenant set default --overlay" in ended.err) == (2, True)
 
 
-async def test_same_peer_again_prints_the_same(cluster: Cluster) -> None:
+async def test_a_repeated_peer_add_prints_the_same_output(cluster: Cluster) -> None:
     assert await wgmap(cluster, *ADD_KEY) == await wgmap(cluster, *ADD_KEY)
 
 
-async def test_peer_add_json(cluster: Cluster) -> None:
+async def test_peer_add_with_json_returns_the_peer_and_its_identity_file(cluster: Cluster) -> None:
     await cluster.set_tenant(7)
     added = await json_of(cluster, *ADD_KEY, "--tenant", "t7")
     assert (added["name"], added["tenant"], added["control_key"]) == ("a1", "t7", KEY)
@@ -70,7 +70,9 @@ async def test_peer_add_json(cluster: Cluster) -> None:
     assert "/var/lib/wgmap-agent/identity.toml" in added["config"], "where the package has it"
 
 
-async def test_plain_lisp_client(cluster: Cluster) -> None:
+async def test_a_plain_lisp_client_is_enrolled_and_its_secret_is_not_shown(
+    cluster: Cluster,
+) -> None:
     client = ("peer", "add", "x1", "--prefix", "10.66.9.0/24", "--control-address", "192.0.2.99")
     lisp = ("--lisp-key", "hush", "--lisp-auth", "sha1", "--allowed-endpoint", "192.0.2.0/24")
     ended = await wgmap(cluster, *client, *lisp)
@@ -88,7 +90,7 @@ async def test_plain_lisp_client(cluster: Cluster) -> None:
     assert "hush" not in detail.out
 
 
-async def test_lisp_authentication_is_sha256_unless_said(cluster: Cluster) -> None:
+async def test_lisp_authentication_defaults_to_sha256(cluster: Cluster) -> None:
     client = ("peer", "add", "x1", "--prefix", "10.66.9.0/24", "--control-address", "192.0.2.99")
     await wgmap(cluster, *client, "--lisp-key", "hush")
     assert cluster.machine.state.peers[1].spec.lisp_auth == 2
@@ -122,7 +124,7 @@ async def test_lisp_authentication_is_sha256_unless_said(cluster: Cluster) -> No
     ],
     ids=" ".join,
 )
-async def test_usage_errors_end_with_2(cluster: Cluster, arguments: tuple[str, ...]) -> None:
+async def test_usage_errors_exit_with_2(cluster: Cluster, arguments: tuple[str, ...]) -> None:
     ended = await wgmap(cluster, *arguments)
     assert (ended.code, ended.out) == (2, "")
     assert "wgmap" in ended.err
@@ -130,7 +132,7 @@ async def test_usage_errors_end_with_2(cluster: Cluster, arguments: tuple[str, .
     assert not cluster.machine.state.peers
 
 
-async def test_conflicts_and_unknown_names_end_with_1(cluster: Cluster) -> None:
+async def test_conflicts_and_unknown_names_exit_with_1(cluster: Cluster) -> None:
     await wgmap(cluster, *ADD_KEY)
     taken = (*ADD, "--control-key", str(PublicKey(state_machine.key(2))))
     for arguments in (
@@ -146,7 +148,7 @@ async def test_conflicts_and_unknown_names_end_with_1(cluster: Cluster) -> None:
 # -------------------------------------------------------------------- list, show, revoke
 
 
-async def test_peer_list(cluster: Cluster) -> None:
+async def test_peer_list_prints_the_peers_as_json_and_as_a_table(cluster: Cluster) -> None:
     assert await json_of(cluster, "peer", "list") == []
     await wgmap(cluster, *ADD_KEY)
     await cluster.apply(state_machine.register(1, 1, "10.66.1.1/32"))
@@ -169,6 +171,8 @@ async def test_peer_list(cluster: Cluster) -> None:
             "signed": False,
             "certificate": None,
             "signing_problem": None,
+            "dns_name": "a1.wgmap",
+            "status": "never_connected",
             "revoked": False,
             "ephemeral": False,
             "state": "registered",
@@ -190,7 +194,7 @@ async def test_peer_list(cluster: Cluster) -> None:
     assert "registered" in row
 
 
-async def test_peer_show(cluster: Cluster) -> None:
+async def test_peer_show_prints_the_peers_key_and_endpoints(cluster: Cluster) -> None:
     await wgmap(cluster, *ADD_KEY)
     await cluster.apply(state_machine.register(1, 1, "10.66.1.1/32"))
 
@@ -203,7 +207,7 @@ async def test_peer_show(cluster: Cluster) -> None:
     assert KEY in text
 
 
-async def test_revoke_confirmed_by_all(cluster: Cluster) -> None:
+async def test_a_revocation_confirmed_by_all_servers_exits_with_0(cluster: Cluster) -> None:
     await wgmap(cluster, *ADD_KEY)
     ended = await wgmap(cluster, "peer", "revoke", "a1")
     assert (ended.code, ended.err) == (0, "")
@@ -212,7 +216,7 @@ async def test_revoke_confirmed_by_all(cluster: Cluster) -> None:
     assert (peer["revoked"], peer["registered"]) == (True, False)
 
 
-async def test_revoke_not_confirmed_by_all_ends_with_3(cluster: Cluster) -> None:
+async def test_a_revocation_that_a_server_has_not_confirmed_exits_with_3(cluster: Cluster) -> None:
     await wgmap(cluster, *ADD_KEY)
     cluster.log.lose("ms3")
     ended = await wgmap(cluster, "peer", "revoke", "a1", "--json")
@@ -246,7 +250,9 @@ async def test_status_check_fails_unless_the_cluster_is_healthy(cluster: Cluster
     assert (await wgmap(cluster, "status")).code == 0
 
 
-async def test_status(cluster: Cluster) -> None:
+async def test_status_reports_an_unreachable_server_as_degraded_with_advice(
+    cluster: Cluster,
+) -> None:
     cluster.log.lose("ms3")
     health = {
         "state": "degraded",
@@ -283,7 +289,7 @@ async def test_status(cluster: Cluster) -> None:
     assert lines[0] == f"degraded: {health['text']}. Next: {health['advice']}"
 
 
-async def test_resolve(cluster: Cluster) -> None:
+async def test_resolve_prints_the_mapping_of_a_registered_address(cluster: Cluster) -> None:
     await wgmap(cluster, *ADD_KEY)
     await cluster.apply(state_machine.register(1, 1, "10.66.1.1/32"))
 
@@ -302,7 +308,7 @@ async def test_resolve(cluster: Cluster) -> None:
     assert "a1" in text
 
 
-async def test_resolving_what_is_not_there_ends_with_1(cluster: Cluster) -> None:
+async def test_resolving_an_address_without_a_mapping_exits_with_1(cluster: Cluster) -> None:
     await cluster.set_tenant(3)
     ended = await wgmap(cluster, "resolve", "fd66::9", "--tenant", "t3", "--json")
     assert ended.code == 1
@@ -318,7 +324,7 @@ async def test_resolving_what_is_not_there_ends_with_1(cluster: Cluster) -> None
     }
 
 
-async def test_the_way_of_authentication_of_a_peer_without_a_secret(cluster: Cluster) -> None:
+async def test_lisp_auth_is_rejected_for_a_peer_without_a_lisp_key(cluster: Cluster) -> None:
     await wgmap(cluster, *ADD_KEY)
     refused = await wgmap(cluster, "peer", "set", "a1", "--lisp-auth", "sha1")
     assert (refused.code, refused.out) == (2, "")
@@ -326,7 +332,9 @@ async def test_the_way_of_authentication_of_a_peer_without_a_secret(cluster: Clu
     assert cluster.machine.state.peers[1].revision == revision(1)
 
 
-async def test_a_peer_that_gets_a_secret_later_is_shown(cluster: Cluster) -> None:
+async def test_a_lisp_key_set_later_defaults_to_sha256_and_keeps_a_chosen_algorithm(
+    cluster: Cluster,
+) -> None:
     await wgmap(cluster, *ADD_KEY)
     view = await json_of(cluster, "peer", "set", "a1", "--lisp-key", "hush")
     assert view["lisp_auth"] == "sha256"
@@ -336,7 +344,9 @@ async def test_a_peer_that_gets_a_secret_later_is_shown(cluster: Cluster) -> Non
     assert view["lisp_auth"] == "sha1", "as it is"
 
 
-async def test_an_output_that_takes_nothing_is_one_line(cluster: Cluster) -> None:
+async def test_a_write_error_on_stdout_prints_one_error_line_and_exits_with_1(
+    cluster: Cluster,
+) -> None:
     full = os.open("/dev/full", os.O_WRONLY)
     try:
         process = await asyncio.create_subprocess_exec(
@@ -368,7 +378,9 @@ async def test_resolve_without_a_quorum_warns(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("place", range(3))
-async def test_socket_and_json_go_anywhere(cluster: Cluster, place: int) -> None:
+async def test_the_socket_and_json_options_work_at_any_position(
+    cluster: Cluster, place: int
+) -> None:
     arguments = ["peer", "list"]
     arguments[place:place] = ["--json", "--socket", str(cluster.socket)]
     ended = await wgmap(None, *arguments)
@@ -381,7 +393,9 @@ async def test_socket_option_wins_over_the_environment(cluster: Cluster, tmp_pat
     assert "none.sock" in ended.err
 
 
-async def test_no_server_is_one_line_and_1(tmp_path: Path) -> None:
+async def test_an_unreachable_admin_socket_prints_one_error_line_and_exits_with_1(
+    tmp_path: Path,
+) -> None:
     (tmp_path / "file").touch()
     for name in ("none.sock", "file", "x" * 200):
         ended = await wgmap(None, "status", "--socket", str(tmp_path / name))
@@ -389,13 +403,13 @@ async def test_no_server_is_one_line_and_1(tmp_path: Path) -> None:
         assert ("no map server runs here" in ended.err) == (len(name) < 200), "and what to do"
 
 
-async def test_no_quorum_ends_with_1(cluster: Cluster) -> None:
+async def test_a_change_without_a_quorum_exits_with_1(cluster: Cluster) -> None:
     cluster.log.loses_answers = True
     ended = await wgmap(cluster, *ADD_KEY)
     assert ended.code == 1
     assert "try again" in ended.err
 
 
-def test_the_program_is_installed() -> None:
+def test_the_wgmap_command_is_installed_as_an_executable() -> None:
     mode = Path(sys.executable).with_name("wgmap").stat().st_mode
     assert mode & stat.S_IXUSR

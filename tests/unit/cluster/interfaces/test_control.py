@@ -1,4 +1,4 @@
-"""The control interface follows the table of peers."""
+"""The control interface's WireGuard peers are synchronized with the table of peers."""
 
 import asyncio
 import contextlib
@@ -75,7 +75,7 @@ lost = st.sets(st.integers(1, 9))  # the rows missing after a restore
 
 
 @given(st.lists(st.tuples(changes, lost), min_size=1, max_size=4), st.sets(st.integers(1, 12)))
-async def test_the_device_ends_with_what_the_table_says(
+async def test_the_interface_converges_to_the_table_of_peers(
     rounds: list[tuple[list[Peer], set[int]]], stale: set[int]
 ) -> None:
     device = MemoryInterface()
@@ -138,7 +138,7 @@ def test_the_key_of_a_deleted_peer_is_enrolled_again_while_the_tables_are_read()
     assert [(change.key, change.remove) for change in plan.pop_changes()] == [(key(1), False)]
 
 
-async def test_a_peer_is_heard_when_its_counter_rises() -> None:
+async def test_a_peer_counts_as_active_when_its_rx_counter_rises() -> None:
     device = MemoryInterface()
     await device.configure(InterfaceConfig(peers=(PeerConfig(key(1)), PeerConfig(key(2)))))
     received = ReceivedBytes()
@@ -155,13 +155,13 @@ async def test_a_peer_is_heard_when_its_counter_rises() -> None:
     assert await heard(92) == [1]
 
 
-def test_plain_clients_are_no_wireguard_peers() -> None:
+def test_plain_lisp_clients_get_no_wireguard_peer() -> None:
     plan = ControlPlan()
     plan.put(Peer(1, "oor", b"", address(1).packed, 0, PeerSpec()))
     assert plan.pop_changes() == ()
 
 
-async def test_tunnels_of_an_invitation_are_for_one_host_after_the_other() -> None:
+async def test_an_invitations_tunnel_is_reset_after_use_for_the_next_host() -> None:
     """A used tunnel forgets its host, whatever that host's clock says, and starts no handshake."""
     device = MemoryInterface()
     plan = ControlPlan()
@@ -188,13 +188,13 @@ async def test_tunnels_of_an_invitation_are_for_one_host_after_the_other() -> No
 
 
 class Rig:
-    """The control interface under test, with its device, table and clock."""
+    """The control interface under test, with its fake WireGuard device, table and clock."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         self.device = MemoryInterface()
         self.machine = Copy()
         self.now = 1000.0
-        self.saved = folder / "control-endpoints"
+        self.saved = directory / "control-endpoints"
         self.peers = ControlPeers(self.device.open, self.machine, self.saved)
 
     def put(self, *rows: Peer | Tenant | Invitation) -> None:
@@ -241,7 +241,7 @@ def rig(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Rig:
     return rig
 
 
-async def test_changes_reach_the_device_in_bounded_requests(
+async def test_peer_changes_reach_the_interface_in_bounded_batches(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(control, "MAX_BATCH_PEERS", 5)
@@ -251,7 +251,7 @@ async def test_changes_reach_the_device_in_bounded_requests(
         await rig.has(*range(3, 13))
 
 
-async def test_what_an_earlier_process_left_is_compared_not_flushed(rig: Rig) -> None:
+async def test_peers_left_by_an_earlier_process_are_reconciled_not_flushed(rig: Rig) -> None:
     async with rig.running(1, 2):
         rig.seen(1)
     rig.device.log.clear()
@@ -262,7 +262,7 @@ async def test_what_an_earlier_process_left_is_compared_not_flushed(rig: Rig) ->
     assert key(1) not in {peer.key for request in rig.device.log for peer in request.peers}
 
 
-async def test_a_refusal_is_no_end(rig: Rig) -> None:
+async def test_the_interface_is_reopened_and_synchronized_after_enobufs(rig: Rig) -> None:
     async with rig.running(1):
         rig.device.refuses = errno.ENOBUFS
         rig.put(row(2))
@@ -270,26 +270,26 @@ async def test_a_refusal_is_no_end(rig: Rig) -> None:
         await rig.has(1, 2)
 
 
-async def test_revoked_peers_are_removed_from_a_device_that_takes_no_more(
+async def test_revoked_peers_are_removed_even_from_a_full_interface(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """wireguard-go holds 65,536 peers, and aborts a request at the first peer beyond that."""
     monkeypatch.setattr(control, "MAX_BATCH_PEERS", 5)
     apply = rig.device._apply
 
-    def apply_if_there_is_room(change: PeerConfig) -> None:
+    def apply_unless_full(change: PeerConfig) -> None:
         if change.key not in rig.device.peers and not change.remove and len(rig.device.peers) > 9:
             raise WireGuardError("wg", errno.EINVAL, "too many peers")
         apply(change)
 
-    monkeypatch.setattr(rig.device, "_apply", apply_if_there_is_room)
+    monkeypatch.setattr(rig.device, "_apply", apply_unless_full)
     async with rig.running(*range(1, 11)):
         rig.put(*map(row, range(11, 100)))
         rig.put(*(row(number, revoked=True) for number in range(1, 11)))
         await eventually(lambda: not rig.device.peers.keys() & set(map(key, range(1, 11))))
 
 
-async def test_an_interface_that_was_made_again_has_its_peers_soon(
+async def test_a_recreated_interface_soon_gets_its_peers_back(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     index = 1
@@ -300,7 +300,7 @@ async def test_an_interface_that_was_made_again_has_its_peers_soon(
         await rig.has(1, 2)
 
 
-async def test_silent_peers_are_reset_where_they_are_in_small_groups(rig: Rig) -> None:
+async def test_silent_peers_are_reset_at_their_last_endpoints_in_small_batches(rig: Rig) -> None:
     clients = range(1, 2 * control.MAX_BATCH_RESETS)
     async with rig.running(*clients):
         for number in clients:
@@ -318,7 +318,7 @@ async def test_silent_peers_are_reset_where_they_are_in_small_groups(rig: Rig) -
         assert set(called(1)) <= {peer for request in rig.device.log for peer in request.peers}
 
 
-async def test_reachable_is_who_is_enrolled_and_shook_hands(rig: Rig) -> None:
+async def test_only_enrolled_peers_with_a_recent_handshake_count_as_reachable(rig: Rig) -> None:
     assert await rig.peers.count_reachable() is None, "nobody has looked"
     async with rig.running(1, 2):
         assert await rig.peers.count_reachable() == 0
@@ -360,7 +360,9 @@ async def test_the_tls_listener_learns_the_tenants_of_its_links(rig: Rig, tmp_pa
 
 
 class TestAfterReboot:
-    async def test_peers_are_called_where_they_were(self, rig: Rig) -> None:
+    async def test_after_a_reboot_handshakes_are_initiated_to_the_saved_endpoints(
+        self, rig: Rig
+    ) -> None:
         async with rig.running(1, 2):
             rig.seen(1)
             rig.now += control.FULL_SYNC_INTERVAL_S
@@ -373,13 +375,15 @@ class TestAfterReboot:
             await eventually(lambda: again.device.peers[key(1)].keepalive_s == 0)
             assert again.device.peers[key(1)].endpoint == HOME
 
-    async def test_a_second_reboot_soon_after_finds_the_endpoints_as_well(self, rig: Rig) -> None:
+    async def test_saved_endpoints_survive_a_second_reboot_soon_after_the_first(
+        self, rig: Rig
+    ) -> None:
         rig.saved.write_text(f"{key(1)} {HOME}\n{key(9)} {HOME}\n")  # that one was revoked since
         async with Rig(rig.saved.parent).running(1):
             pass
         assert control.load_endpoints(rig.saved) == {key(1): HOME}
 
-    async def test_a_restarted_daemon_calls_nobody(self, rig: Rig) -> None:
+    async def test_a_restarted_daemon_initiates_no_handshakes(self, rig: Rig) -> None:
         async with rig.running(1):
             pass
         rig.saved.write_text(f"{key(1)} {HOME}\n")
@@ -390,12 +394,14 @@ class TestAfterReboot:
             await eventually(lambda: rig.device.reads > reads)
         assert rig.device.log == []
 
-    def test_a_damaged_file_is_a_missing_hint(self, rig: Rig) -> None:
+    def test_damage_in_the_endpoints_file_is_ignored(self, rig: Rig) -> None:
         assert control.load_endpoints(rig.saved) == {}
         rig.saved.write_bytes(b"\xff\x00 nonsense\n" + f"{key(1)} {HOME}\n".encode())
         assert control.load_endpoints(rig.saved) == {key(1): HOME}
 
-    async def test_a_full_disk_stops_nothing(self, tmp_path: Path, rig: Rig) -> None:
+    async def test_a_full_disk_does_not_stop_the_synchronization_of_peers(
+        self, tmp_path: Path, rig: Rig
+    ) -> None:
         rig.peers = ControlPeers(rig.device.open, rig.machine, tmp_path / "no" / "folder")
         async with rig.running(1):
             pass

@@ -1,4 +1,4 @@
-"""Decisions about the mesh tunnels between servers."""
+"""Handshakes, resets and endpoints of the WireGuard mesh between servers."""
 
 import ipaddress
 from dataclasses import replace
@@ -47,7 +47,7 @@ TO_HIGH = peer_config(SERVERS["high"])
 
 
 class Side:
-    """One server's plan on a device in memory."""
+    """One server's mesh plan, applied to an in-memory WireGuard device."""
 
     def __init__(self, own: PublicKey, device: MemoryInterface | None = None) -> None:
         self.device = device or MemoryInterface()
@@ -77,11 +77,11 @@ async def established(own: PublicKey) -> Side:
     return side
 
 
-async def test_the_lower_key_initiates_at_once() -> None:
+async def test_the_server_with_the_lower_key_initiates_the_handshake_at_once() -> None:
     assert await Side(LOW).step(0) == [TO_HIGH]
 
 
-async def test_the_higher_key_waits_without_an_endpoint_and_then_initiates_as_well() -> None:
+async def test_the_server_with_the_higher_key_initiates_only_after_a_timeout() -> None:
     side = Side(HIGH)
     assert await side.step(0) == [PeerConfig(LOW, allowed_ips=TO_LOW.allowed_ips)]
     assert side.device.peers[LOW].endpoint is None
@@ -100,7 +100,7 @@ async def test_a_new_server_keeps_its_tunnels_while_it_replays_old_tables() -> N
     assert await side.step(2) == []
 
 
-async def test_a_handshake_in_time_spares_that() -> None:
+async def test_the_server_with_the_higher_key_does_not_initiate_after_a_timely_handshake() -> None:
     side = Side(HIGH)
     await side.step(0)
     side.hears(148)
@@ -108,7 +108,7 @@ async def test_a_handshake_in_time_spares_that() -> None:
     assert await side.step(HANDSHAKE_TIMEOUT_S + 1) == []
 
 
-async def test_the_lower_key_repeats_a_handshake_ever_more_slowly() -> None:
+async def test_the_server_with_the_lower_key_retries_the_handshake_with_backoff() -> None:
     side = Side(LOW)
     repeated = []
     await side.step(0)
@@ -132,7 +132,9 @@ async def test_an_established_tunnel_is_left_alone_while_packets_come() -> None:
 
 
 @pytest.mark.parametrize("own", [LOW, HIGH])
-async def test_both_reset_a_peer_after_180_s_of_silence_where_it_was_last(own: PublicKey) -> None:
+async def test_both_servers_reset_a_peer_at_its_last_endpoint_after_180_s_of_silence(
+    own: PublicKey,
+) -> None:
     side = await established(own)
     side.hears(149, ROAMED)
     await side.step(2)
@@ -146,7 +148,7 @@ async def test_a_restarted_daemon_touches_nothing_of_an_established_mesh() -> No
     assert await Side(LOW, (await established(LOW)).device).step(2) == []
 
 
-async def test_the_higher_key_that_restarts_keeps_waiting() -> None:
+async def test_the_server_with_the_higher_key_still_waits_after_a_restart() -> None:
     first = Side(HIGH)
     await first.step(0)
     second = Side(HIGH, first.device)
@@ -154,7 +156,7 @@ async def test_the_higher_key_that_restarts_keeps_waiting() -> None:
     assert await second.step(5 + HANDSHAKE_TIMEOUT_S) != []
 
 
-async def test_servers_come_move_and_go() -> None:
+async def test_mesh_peers_follow_added_moved_and_removed_servers() -> None:
     side = await established(LOW)
     third = PublicKey(bytes([5]) * 32)
     side.plan.update({**SERVERS, "third": server(third, "192.0.2.5")})
@@ -168,14 +170,14 @@ async def test_servers_come_move_and_go() -> None:
     assert side.plan.peers.keys() == {HIGH}
 
 
-async def test_what_others_did_to_a_prefix_is_put_right() -> None:
+async def test_allowed_ips_changed_by_another_program_are_restored() -> None:
     side = await established(LOW)
     side.device.peers[HIGH] = replace(side.device.peers[HIGH], allowed_ips=())
     allowed = (host_prefix(ipaddress.ip_address("fd77:6d65::9")),)
     assert await side.step(2) == [PeerConfig(HIGH, None, allowed, update_only=True)]
 
 
-async def test_restating_sets_an_endpoint_as_it_is() -> None:
+async def test_refreshing_endpoints_sets_the_current_endpoint_again() -> None:
     side = await established(LOW)
     side.hears(149, ROAMED)
     assert await side.step(2, refresh_endpoints=True) == [
@@ -185,7 +187,7 @@ async def test_restating_sets_an_endpoint_as_it_is() -> None:
 
 @pytest.mark.parametrize("own", [LOW, HIGH])
 @pytest.mark.parametrize("was_heard", [False, True])
-async def test_a_silent_peer_is_sought_at_all_its_candidates(
+async def test_all_candidate_endpoints_of_a_silent_peer_are_tried(
     own: PublicKey, was_heard: bool
 ) -> None:
     side = await established(own) if was_heard else Side(own)

@@ -26,7 +26,7 @@ def grants_at(access: Access, agent: PeerSpec, subject: PeerSpec) -> str | None:
 
 
 @pytest.mark.parametrize("part", ["0.0.0.0/0", "::/0", "203.0.113.0/24"])
-def test_only_an_exit_has_the_internet(part: str) -> None:
+def test_only_an_exit_node_has_the_internet_as_a_network(part: str) -> None:
     access = access_of("web", f"gw {part}")
     assert grants_at(access, EXIT, WEB) == f"tcp/443,to={part}"
     assert grants_at(access, WEB, EXIT) == "", "its own address gets no right, not even to reply"
@@ -36,7 +36,9 @@ def test_only_an_exit_has_the_internet(part: str) -> None:
 @pytest.mark.parametrize(
     ("source", "destination"), [("gw 0.0.0.0/0", "web"), ("web", "gw 192.168.7.0/24")]
 )
-def test_the_internet_is_no_source_and_has_no_private_part(source: str, destination: str) -> None:
+def test_the_internet_is_never_a_source_and_excludes_private_addresses(
+    source: str, destination: str
+) -> None:
     assert grants_at(access_of(source, destination), WEB, EXIT) is None
 
 
@@ -44,7 +46,9 @@ def test_the_internet_is_no_source_and_has_no_private_part(source: str, destinat
     ("address", "is_allowed"),
     [("203.0.113.2/32", True), ("192.168.7.1/32", False), ("10.66.0.2/32", False)],
 )
-def test_why_allows_only_public_addresses(address: str, *, is_allowed: bool) -> None:
+def test_an_explanation_allows_only_public_addresses_through_an_exit_node(
+    address: str, *, is_allowed: bool
+) -> None:
     ends = End("web1", WEB), End("gw1", EXIT, prefix(address))
     explanation = explain(access_of("web", "gw 0.0.0.0/0"), *ends, Service.parse("tcp/443"))
     assert bool(explanation.allowed_by) == is_allowed

@@ -1,4 +1,4 @@
-"""Policy files: what is accepted, and the place and the words of each refusal."""
+"""Policy files: valid input, and the line number and message of each error."""
 
 from pathlib import Path
 
@@ -55,7 +55,7 @@ def test_a_bad_rule_is_refused_with_its_name_and_line(bad: str, line: int, reaso
         ("", "test 2 (line 9): it checks nothing"),
     ],
 )
-def test_a_failing_test_refuses_the_file(checks: str, message: str) -> None:
+def test_a_policy_file_with_a_failing_embedded_test_is_refused(checks: str, message: str) -> None:
     pair = '[[tests]]\nfrom = "web env=prod"\nto = "db"\n'
     passing = f'{GOOD}{pair}allow = ["tcp/5432", "udp/6001"]\n'
     assert file.parse(passing).checks == 2
@@ -63,7 +63,7 @@ def test_a_failing_test_refuses_the_file(checks: str, message: str) -> None:
 
 
 def test_the_guides_example_is_valid() -> None:
-    guide = Path(__file__).parents[4] / "docs/access-rules.md"
+    guide = Path(__file__).parents[4] / "docs/customers/access-rules.md"
     example = guide.read_text().partition("```toml\n")[2].partition("```")[0]
     assert file.parse(example).checks == 2
 
@@ -73,14 +73,14 @@ def test_a_misspelled_table_does_not_silently_deny_everything() -> None:
     assert "line 5" in refusal(GOOD + "same = \n")
 
 
-def test_a_tenants_file_has_narrower_limits() -> None:
+def test_a_tenants_policy_file_has_lower_size_limits() -> None:
     text = "".join(rule(f"r{number}", "a", "b", "*") for number in range(700))
     assert len(file.parse(text).document.rule_set.rules) == 700
     assert "more than 2000 items" in refusal(text, file.TENANT_LIMITS)
     assert "bytes" in refusal("#\n" * 100_000, file.TENANT_LIMITS)
 
 
-def test_a_document_survives_the_log_and_a_damaged_one_denies_everything() -> None:
+def test_a_policy_round_trips_through_its_encoding_and_a_damaged_one_denies_everything() -> None:
     document = file.parse(GOOD).document
     assert Document.decode(document.encode()) == document
     assert Document.decode(document.encode()[:-20]).rule_set.rules == ()
@@ -88,7 +88,9 @@ def test_a_document_survives_the_log_and_a_damaged_one_denies_everything() -> No
 
 @pytest.mark.slow
 @given(st.integers(0, len(GOOD)), st.integers(0, 8), st.text(max_size=8))
-def test_any_edit_gives_a_policy_or_a_printable_refusal(at: int, cut: int, new: str) -> None:
+def test_any_edit_of_a_policy_file_parses_or_gives_a_printable_error(
+    at: int, cut: int, new: str
+) -> None:
     text = GOOD[:at] + new + GOOD[at + cut :]
     try:
         result = file.parse(text).document.text

@@ -1,4 +1,4 @@
-"""Random policies mean what a naive model says, in the grants that are sent and in "why"."""
+"""Policy evaluation agrees with a naive model, both in grants and in explanations."""
 
 import json
 from collections import Counter
@@ -67,7 +67,7 @@ def is_granted(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seeds", [range(30), range(30, 60), *drill(range(60, 200))], ids=str)
-def test_random_policies_against_the_model(seeds: range) -> None:
+def test_random_policies_agree_with_a_naive_model(seeds: range) -> None:
     outcomes = Counter[bool]()
     for seed in seeds:
         rng = Random(seed)
@@ -101,7 +101,7 @@ def why(text: str, source: str, destination: str, service: str) -> Explanation:
     return explain(access_of(text), first, second, Service.parse(service))
 
 
-def test_the_nearest_rules_say_what_they_lack() -> None:
+def test_an_explanation_lists_the_mismatches_of_the_nearest_rules() -> None:
     text = (
         rule("far", "noc", "router", "icmp")
         + rule("database", "web env=prod", "db", "tcp/5432")
@@ -141,11 +141,11 @@ def test_an_explanation_does_not_expand_a_rule_beyond_the_limit(
     assert MAX_GRANTS <= made.call_count <= 4 * MAX_GRANTS
 
 
-def test_a_word_that_an_agent_cannot_read_grants_nothing() -> None:
+def test_a_grant_that_an_agent_cannot_parse_allows_nothing() -> None:
     grants = parse_grants("tcp/22 tcp/80,time=day quic/1 udp/53,to=10.0.0.1/8")
     assert list(map(str, grants)) == ["tcp/22"]
 
 
-def test_common_grants_never_add() -> None:
+def test_the_intersection_of_two_grant_lists_allows_only_services_in_both() -> None:
     assert common_grants("tcp/22 udp/53", "tcp/22 tcp/80") == "tcp/22"
     assert common_grants(EVERYTHING, "icmp") == common_grants("icmp", EVERYTHING) == "icmp"

@@ -6,7 +6,7 @@ from support.builders.state_machine import ORIGIN, bootstrap, commit, key, serve
 from wgmap.config import check
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.config import ServerConfig
-from wgmap_cluster.endpoints import control_endpoints
+from wgmap_cluster.membership.endpoints import control_endpoints
 from wgmap_cluster.replica.addresses import endpoints_change, observed_changes
 from wgmap_cluster.state import commands
 from wgmap_cluster.state.commands import Reason, Refused, SetObserved
@@ -22,7 +22,7 @@ def apply(machine: Machine, command: commands.Command) -> object:
     return commit(machine, machine.index + 1, commands.encode(command))
 
 
-def test_the_file_sets_the_endpoints_and_an_observed_address_only_comes_last() -> None:
+def test_a_servers_configured_endpoints_come_before_its_observed_address() -> None:
     machine = Machine()
     apply(machine, bootstrap())
     own_key = PublicKey(SERVERS["ms1"].mesh_key)
@@ -41,7 +41,7 @@ def test_a_replaced_server_leaves_the_row_of_its_successor_alone() -> None:
     assert endpoints_change(CONFIG, key(9), SERVERS, ORIGIN) is None
 
 
-def test_each_server_has_one_witness() -> None:
+def test_exactly_one_other_server_reports_each_servers_observed_address() -> None:
     def reported(own_name: str, *heard: str) -> list[str]:
         observations = dict.fromkeys(heard, ELSEWHERE)
         return [moved.name for moved in observed_changes(own_name, "ms2", SERVERS, observations)]

@@ -1,4 +1,4 @@
-"""Deciders on a log in memory, whose servers a test lets lag, freeze and lose messages."""
+"""Deciders on an in-memory log, with servers that lag, freeze and lose messages."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -35,7 +35,7 @@ SUSPEND = SetSuspended("a1", 0, True, ORIGIN)
 
 
 class Server(MemoryLog):
-    """A view of a common log. While it ``lags``, only its own entries make it catch up."""
+    """A server's view of a shared log. While it ``lags``, it catches up only by writing."""
 
     def __init__(self, name: str, cluster: "Cluster") -> None:
         super().__init__(Machine())
@@ -62,7 +62,7 @@ class Server(MemoryLog):
 
 
 class Cluster:
-    """Three servers, each of which takes ``leads`` for the leader."""
+    """Three servers, each of which believes that the server in its ``leads`` is the leader."""
 
     def __init__(self) -> None:
         self.entries = list[bytes]()
@@ -90,7 +90,9 @@ async def cluster(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cluster]:
     await cluster.deciders.stop()
 
 
-async def test_commands_share_entries_and_keep_their_order(cluster: Cluster) -> None:
+async def test_concurrent_commands_are_batched_into_few_log_entries_in_order(
+    cluster: Cluster,
+) -> None:
     subjects = list(map(str, range(600)))
     await asyncio.gather(
         *(cluster.submit("ms2", Note("note", each, "", ORIGIN)) for each in subjects)
@@ -99,7 +101,9 @@ async def test_commands_share_entries_and_keep_their_order(cluster: Cluster) -> 
     assert len(cluster.entries) < 10
 
 
-async def test_of_three_deciders_that_race_for_a_prefix_one_wins(cluster: Cluster) -> None:
+async def test_only_one_of_three_servers_enrolling_the_same_prefix_at_once_succeeds(
+    cluster: Cluster,
+) -> None:
     for name, server in cluster.servers.items():
         server.leads = name
     rivals = [cluster.submit(name, enrol(name, key, PREFIX)) for key, name in enumerate(NAMES, 1)]
@@ -109,14 +113,16 @@ async def test_of_three_deciders_that_race_for_a_prefix_one_wins(cluster: Cluste
     assert {server.machine.lost_races for server in cluster.servers.values()} == {2 + 1}
 
 
-async def test_a_refusal_on_a_stale_state_does_not_count(cluster: Cluster) -> None:
+async def test_a_command_refused_on_a_stale_state_is_decided_again_and_succeeds(
+    cluster: Cluster,
+) -> None:
     cluster.servers["ms2"].lags = True
     cluster.servers["ms2"].leads = "ms2"
     await cluster.submit("ms1", enrol("a1", 1, PREFIX))
     assert (await cluster.submit("ms2", Revoke("a1", ORIGIN))).result == Done(1)
 
 
-async def test_without_a_quorum_there_is_no_result(cluster: Cluster) -> None:
+async def test_without_a_quorum_a_command_is_neither_applied_nor_refused(cluster: Cluster) -> None:
     cluster.servers["ms1"].quorum = False
     for command in (NOTE, Revoke("nobody", ORIGIN)):
         proposal = await cluster.submit("ms2", command)
@@ -124,7 +130,9 @@ async def test_without_a_quorum_there_is_no_result(cluster: Cluster) -> None:
     assert not cluster.notes()
 
 
-async def test_a_forwarder_answers_only_once_it_has_the_rows(cluster: Cluster) -> None:
+async def test_a_forwarding_server_answers_only_after_applying_the_commands_rows(
+    cluster: Cluster,
+) -> None:
     cluster.servers["ms2"].lags = True
     waiting = cluster.submit("ms2", NOTE)
     for _ in range(3):
@@ -146,7 +154,9 @@ async def test_a_command_with_an_unknown_outcome_is_not_repeated(cluster: Cluste
     assert len(cluster.notes()) == 2
 
 
-async def test_a_leader_that_thaws_does_not_undo_what_came_later(cluster: Cluster) -> None:
+async def test_a_frozen_leader_that_resumes_does_not_undo_later_commands_with_a_stale_batch(
+    cluster: Cluster,
+) -> None:
     enrolled = await cluster.submit("ms2", enrol("a1", 1, PREFIX))
     unread = Batch("ms2", enrolled.index, [(encode(RESUME), TIMEOUT_S)])
     cluster.servers["ms1"].lags = True
@@ -157,7 +167,7 @@ async def test_a_leader_that_thaws_does_not_undo_what_came_later(cluster: Cluste
 
 
 @pytest.mark.parametrize("fence_loses", [False, True])
-async def test_a_batch_that_was_given_up_does_not_undo_what_came_later(
+async def test_a_timed_out_batch_that_arrives_late_does_not_undo_later_commands(
     cluster: Cluster, fence_loses: bool
 ) -> None:
     delayed = list[bytes]()
@@ -174,7 +184,9 @@ async def test_a_batch_that_was_given_up_does_not_undo_what_came_later(
     assert cluster.servers["ms1"].machine.state.peers[1].suspended
 
 
-async def test_a_returned_command_is_sent_again(cluster: Cluster) -> None:
+async def test_a_command_returned_by_a_former_leader_is_forwarded_to_the_new_leader(
+    cluster: Cluster,
+) -> None:
     cluster.servers["ms1"].leads = "ms3"
     cluster.servers["ms3"].leads = "ms3"
 
@@ -209,12 +221,12 @@ async def test_a_command_is_not_decided_after_its_deadline(cluster: Cluster) -> 
     assert not cluster.notes()
 
 
-def test_a_reason_of_a_later_release_is_still_a_refusal() -> None:
+def test_an_unknown_refusal_reason_from_a_later_release_is_still_a_refusal() -> None:
     proposal = Verdict(Outcome.APPLIED, refusal="EMBARGO", text=b"a1").proposal(7)
     assert proposal.result == Refused(Reason.OTHER, "EMBARGO a1")
 
 
-def test_the_longest_refusals_fit_a_reply() -> None:
+def test_a_full_batch_of_the_longest_refusals_fits_one_reply() -> None:
     refused = Proposal(Outcome.APPLIED, 1, Refused(Reason.TENANT_SUSPENDED, 999 * "\u20ac", 499))
     reply = Reply.of(2**60, decider.BATCH_COMMANDS * [refused])
     assert len(msgspec.msgpack.encode(reply)) <= MAX_ASK_BYTES
@@ -234,14 +246,14 @@ async def test_on_etcd_a_slow_leader_forwards_to_the_winner_of_a_race(
     assert [entries.decode(entry).decider for entry in cluster.entries[1:]] == ["ms2", "ms1", "ms2"]
 
 
-def test_on_etcd_forwarding_ends_after_a_while_or_when_the_winner_is_silent() -> None:
+def test_on_etcd_forwarding_to_a_race_winner_stops_after_a_timeout_or_without_replies() -> None:
     lost = Situation("ms1", "ms2", 0.0, 0.0)
     assert to_winner(lost) == "ms2"
     assert to_winner(lost._replace(since_lost_race_s=forwarding.CONTENTION_S)) is None
     assert to_winner(lost._replace(winner_silent_s=forwarding.PATIENCE_S)) is None
 
 
-async def test_a_version_that_is_in_use_needs_no_note_of_any_server(
+async def test_a_format_version_already_in_the_log_needs_no_confirmation_from_other_servers(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(commands, "VERSION", 2)

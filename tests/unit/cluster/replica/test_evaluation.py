@@ -39,7 +39,7 @@ def bug(*_arguments: object) -> NoReturn:
 
 
 @pytest.mark.parametrize("start", range(0, 24, 3))
-def test_a_batch_has_the_effect_of_its_commands_in_turn_also_with_full_feeds(
+def test_a_batch_equals_its_commands_applied_in_sequence_even_with_full_event_feeds(
     start: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(events, "MAX_EVENTS", 3)
@@ -82,7 +82,9 @@ def test_a_row_that_no_server_could_read_is_not_proposed(monkeypatch: pytest.Mon
     assert Driver().refused(Revoke("a1", ORIGIN)) is Reason.BAD_COMMAND
 
 
-def test_a_bug_in_an_index_ends_the_process(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_exception_while_updating_an_index_raises_a_fatal_damaged_state_error(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     machine = Driver().machine
     monkeypatch.setattr(machine.state.tenant_index, "replace", bug)
     with pytest.raises(DamagedStateError, match="table Peer"):
@@ -103,7 +105,7 @@ def test_a_command_with_too_many_rows_is_refused(monkeypatch: pytest.MonkeyPatch
     assert driver.refused(enrol("a1", 1, PREFIX)) is Reason.LIMIT
 
 
-def test_the_loser_of_a_race_is_skipped_also_after_a_snapshot() -> None:
+def test_a_log_entry_with_a_stale_base_is_skipped_even_after_a_snapshot() -> None:
     machine = Driver().machine
     winner, _ = decide_all(machine, enrol("a1", 1, PREFIX))
     loser, _ = decide_all(machine, enrol("a2", 2, PREFIX))

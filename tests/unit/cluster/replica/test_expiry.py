@@ -15,7 +15,9 @@ def founded() -> Driver:
     return driver
 
 
-def test_many_registrations_are_looked_at_in_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_expiry_scan_checks_a_bounded_number_of_registrations_per_tick(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(expiry, "MAX_CHECKED", 2)
     driver = founded()
     for number in (2, 3):
@@ -27,7 +29,7 @@ def test_many_registrations_are_looked_at_in_turn(monkeypatch: pytest.MonkeyPatc
     assert [command.peers for command in commands[-4:] if command] == [(), (1, 2), (3,), (1, 2)]
 
 
-def test_the_clock_continues_where_the_last_leader_left_it() -> None:
+def test_a_new_leader_continues_the_replicated_clock_and_restarts_the_grace_period() -> None:
     driver = founded()
     driver.done(Expire(50.0))
     clock = LeaderClock()
@@ -56,7 +58,7 @@ def ticked(clock: LeaderClock, driver: Driver, start: float, for_s: int) -> None
         driver.apply_bytes(encode(command))
 
 
-def test_a_leader_that_was_stopped_for_longer_than_the_grace_expires_nobody() -> None:
+def test_a_leader_resuming_from_a_long_pause_expires_no_peer_before_a_new_grace_period() -> None:
     driver = founded()
     clock = LeaderClock()
     ticked(clock, driver, 1000.0, 100)
@@ -69,14 +71,14 @@ def test_a_leader_that_was_stopped_for_longer_than_the_grace_expires_nobody() ->
     ), "who does not come back has left"
 
 
-def test_a_tick_that_is_a_little_late_counts_as_time() -> None:
+def test_a_slightly_late_tick_still_advances_the_replicated_clock_in_full() -> None:
     driver = founded()
     clock = LeaderClock()
     ticked(clock, driver, 1000.0, 20)
     assert clock.tick(1030.0, 3, driver.machine.state) == Expire(30.0)
 
 
-def test_no_clock_before_the_cluster_is_founded() -> None:
+def test_the_leader_proposes_no_clock_tick_before_the_bootstrap() -> None:
     driver = Driver(founded=False)
     assert LeaderClock().tick(1.0, 1, driver.machine.state) is None
 
@@ -90,7 +92,7 @@ def with_ephemeral_peer() -> Driver:
     return driver
 
 
-def test_an_ephemeral_peer_is_abandoned_after_a_day_that_no_election_restarts() -> None:
+def test_an_ephemeral_peer_counts_as_gone_after_a_day_even_across_leader_elections() -> None:
     driver = with_ephemeral_peer()
     state = driver.machine.state
     first = LeaderClock()
@@ -104,7 +106,7 @@ def test_an_ephemeral_peer_is_abandoned_after_a_day_that_no_election_restarts() 
     assert second.abandoned == [state.peers[1]]
 
 
-def test_a_new_leader_listens_before_it_abandons_an_ephemeral_peer() -> None:
+def test_a_new_leader_waits_15_minutes_before_deleting_an_absent_ephemeral_peer() -> None:
     driver = with_ephemeral_peer()
     state = driver.machine.state
     driver.done(Expire(100_000.0))

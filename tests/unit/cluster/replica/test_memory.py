@@ -7,7 +7,7 @@ from support.waiting import eventually
 from wgmap_cluster.replica.memory import free_replaced_states
 
 
-async def test_only_the_replaced_state_is_freed() -> None:
+async def test_loading_a_snapshot_frees_the_old_state_and_keeps_the_new_state() -> None:
     driver = Driver()
     driver.done(enrol("a1", 1, "10.66.1.0/24"))
     machine = driver.machine

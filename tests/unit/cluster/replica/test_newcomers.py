@@ -42,7 +42,7 @@ class Cluster:
         ({"ms2", "ms4"}, {"ms1", "ms3"}, "ms1"),
     ],
 )
-async def test_a_leader_yields_only_if_it_reaches_no_newcomer_and_a_follower_does(
+async def test_leadership_is_transferred_if_only_a_follower_reaches_a_joining_server(
     leader_links: set[str], follower_links: set[str], leader: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(newcomers, "CHECK_INTERVAL_S", 0)

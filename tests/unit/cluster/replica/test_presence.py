@@ -1,4 +1,4 @@
-"""The leader's judgement of online and offline, and its cost for the log."""
+"""The leader's detection of online and offline peers, and the log entries that it causes."""
 
 from collections.abc import Iterable
 
@@ -22,7 +22,7 @@ OFFLINE_AFTER_S = 120
 
 
 class Leader:
-    """A judge of the hosts 1 and 2, which are online at the time 1001."""
+    """A leader that tracks the presence of hosts 1 and 2, which are online at the time 1001."""
 
     def __init__(self) -> None:
         self.driver = Driver()
@@ -50,7 +50,7 @@ class Leader:
         return entries
 
 
-def test_a_host_is_offline_once_when_no_server_hears_it() -> None:
+def test_a_host_that_no_server_has_seen_for_the_timeout_is_marked_offline_once() -> None:
     leader = Leader()
     assert leader.run(299, [1], [2]) == []
     assert leader.run(OFFLINE_AFTER_S - 1, [1], []) == []
@@ -59,7 +59,7 @@ def test_a_host_is_offline_once_when_no_server_hears_it() -> None:
     assert leader.driver.apply(SetPresence((Presence(2, False, 999),))) == Done(0)
 
 
-def test_a_new_leader_listens_first_and_repeats_nothing() -> None:
+def test_a_new_leader_waits_before_marking_hosts_offline_and_repeats_no_change() -> None:
     leader = Leader()
     leader.judge = PresenceJudge(leader.now, OFFLINE_AFTER_S)
     assert leader.run(60, [1]) == []
@@ -70,7 +70,7 @@ def test_a_new_leader_listens_first_and_repeats_nothing() -> None:
         assert len(leader.run(90, [1])) == entries
 
 
-def test_deaf_servers_declare_nobody_offline() -> None:
+def test_no_host_is_marked_offline_while_the_servers_see_no_host_at_all() -> None:
     leader = Leader()
     assert leader.run(1000, []) == []
     assert leader.judge.is_deaf(leader.now)
@@ -86,7 +86,7 @@ def test_a_host_that_flaps_costs_an_entry_a_minute_at_most(silent_s: int, entrie
 
 
 @pytest.mark.slow
-def test_a_whole_fleet_goes_in_few_entries_and_delays_no_other_tenant() -> None:
+def test_a_large_tenant_going_offline_takes_few_log_entries_and_delays_no_other_tenant() -> None:
     leader = Leader()
     fleet = range(3, 100_003)
     spec = PeerSpec()
@@ -107,7 +107,7 @@ def test_a_revoked_peer_is_neither_online_nor_offline() -> None:
     assert list(leader.state.presence) == [1]
 
 
-def test_a_server_reports_no_old_news() -> None:
+def test_a_server_reports_only_recently_seen_peers_and_each_only_once() -> None:
     heard = HeardPeers()
     heard.add([7, 8], 10.0)
     heard.add([8], 100.0)
@@ -115,7 +115,7 @@ def test_a_server_reports_no_old_news() -> None:
     assert heard.report(50.0).gaps == ()
 
 
-def test_the_largest_messages_fit() -> None:
+def test_the_largest_presence_report_and_command_fit_their_size_limits() -> None:
     hearing = Hearing((1 << 62,) * MAX_HEARD, has_tunnels=True)
     assert len(msgspec.msgpack.encode(hearing)) < MAX_ASK_BYTES
     command = SetPresence((Presence(1 << 62, True, 1 << 31),) * MAX_CHANGES)

@@ -55,7 +55,7 @@ PREFIX = "10.66.1.0/24"
 
 
 class Bench:
-    """A machine on a memory log, with a publisher around it."""
+    """A state machine on an in-memory log, with a publisher that streams its changes."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -110,7 +110,7 @@ def same_tables(bench: Bench, client: Client) -> bool:
     return all(its == (own if kind in RESPONDER_TABLES else {}) for kind, own, its in both)
 
 
-async def test_a_responder_sees_no_state_that_the_log_only_replays(bench: Bench) -> None:
+async def test_a_responder_gets_no_rows_while_the_log_is_being_replayed(bench: Bench) -> None:
     bench.log.is_replaying = True
     client = await Client.attach(bench.path)
     barrier = asyncio.create_task(client.barrier(1))
@@ -127,7 +127,9 @@ async def test_a_responder_sees_no_state_that_the_log_only_replays(bench: Bench)
 # Proposals from responders.
 
 
-async def test_the_changes_of_a_command_come_before_its_end(bench: Bench, client: Client) -> None:
+async def test_a_responder_receives_a_commands_rows_before_its_result(
+    bench: Bench, client: Client
+) -> None:
     assert await client.propose(register(1, 7, PREFIX)) == ProposeResult(1, applied=True)
     assert len(client.state.mappings) == 1
     assert client.state.registrations[1].nonce == 7
@@ -149,14 +151,16 @@ async def test_a_join_that_only_the_replica_can_refuse_does_not_enter_the_log(
     assert len(bench.log.entries) == before + 1
 
 
-async def test_without_a_quorum_nothing_is_applied(bench: Bench, client: Client) -> None:
+async def test_without_a_quorum_a_responders_proposal_and_read_barrier_fail(
+    bench: Bench, client: Client
+) -> None:
     bench.log.quorum = False
     assert await client.propose(register(1, 1, PREFIX)) == ProposeResult(1, applied=False)
     assert not await client.barrier(77)
 
 
 @pytest.mark.parametrize("deaths", [[False], [True], [False, True]])
-async def test_a_command_that_a_dying_leader_took_along_is_proposed_again(
+async def test_a_registration_lost_in_a_leader_crash_is_retried_and_takes_effect_once(
     bench: Bench, client: Client, deaths: list[bool]
 ) -> None:
     bench.log.deaths = list(deaths)
@@ -165,7 +169,9 @@ async def test_a_command_that_a_dying_leader_took_along_is_proposed_again(
     assert not bench.log.deaths
 
 
-async def test_a_command_is_not_proposed_for_ever(bench: Bench, client: Client) -> None:
+async def test_a_failing_command_is_retried_only_up_to_the_maximum_of_attempts(
+    bench: Bench, client: Client
+) -> None:
     bench.log.deaths = [False] * 10
     assert not (await client.propose(register(1, 9, PREFIX))).applied
     assert len(bench.log.deaths) == 10 - MAX_ATTEMPTS
@@ -185,7 +191,9 @@ async def test_a_command_that_another_server_does_not_read_yet_is_not_proposed(
     assert (await client.propose(register(1, 2, PREFIX))).applied
 
 
-async def test_a_clone_is_named_every_ten_minutes_at_most(bench: Bench, client: Client) -> None:
+async def test_a_cloned_peer_enters_the_audit_trail_at_most_every_ten_minutes(
+    bench: Bench, client: Client
+) -> None:
     state = bench.machine.state
     await bench.do(register(1, 10, PREFIX, at="192.0.2.13"))
 
@@ -209,7 +217,9 @@ async def test_a_clone_is_named_every_ten_minutes_at_most(bench: Bench, client: 
 # The change stream to responders.
 
 
-async def test_a_copy_and_then_changes(bench: Bench, client: Client) -> None:
+async def test_a_new_responder_gets_one_full_copy_and_then_incremental_changes(
+    bench: Bench, client: Client
+) -> None:
     assert same_tables(bench, client)
     for number in range(2, 40):
         await bench.do(enrol(f"p{number}", number, f"10.66.{number}.0/24"))
@@ -218,7 +228,9 @@ async def test_a_copy_and_then_changes(bench: Bench, client: Client) -> None:
     assert client.index == bench.machine.index
 
 
-async def test_attaching_at_a_known_index_takes_no_copy(bench: Bench, client: Client) -> None:
+async def test_a_responder_attaching_at_a_known_index_gets_only_the_missed_changes(
+    bench: Bench, client: Client
+) -> None:
     index = client.index
     await bench.do(enrol("b", 2, "10.66.2.0/24"))
     late = await Client.attach(bench.path, index)
@@ -242,7 +254,7 @@ async def test_a_responder_ahead_of_a_restarted_replica_waits_for_it(
     await ahead.close()
 
 
-async def test_an_admin_process_ahead_of_a_restarted_replica_is_shown_how_the_server_is(
+async def test_an_admin_process_ahead_of_a_restarted_replica_still_gets_the_servers_status(
     bench: Bench,
 ) -> None:
     status = ReplicaStatus(LogStatus(None, 1, 1), (), b"", 1, no_counters())
@@ -258,7 +270,7 @@ async def test_an_admin_process_ahead_of_a_restarted_replica_is_shown_how_the_se
     await link.close()
 
 
-async def test_a_responder_that_claims_too_much_gets_a_copy(bench: Bench) -> None:
+async def test_a_responder_ahead_of_an_up_to_date_replica_gets_a_full_copy(bench: Bench) -> None:
     ahead = await Client.attach(bench.path, 10_000)
     await eventually(lambda: any(item._index == 10_000 for item in bench.publisher.responders))
     bench.publisher.send_lease(5.0)
@@ -267,7 +279,9 @@ async def test_a_responder_that_claims_too_much_gets_a_copy(bench: Bench) -> Non
     await ahead.close()
 
 
-async def test_a_restored_state_is_copied_to_everybody(bench: Bench, client: Client) -> None:
+async def test_after_a_snapshot_is_loaded_a_responder_gets_a_full_copy_before_the_next_lease(
+    bench: Bench, client: Client
+) -> None:
     other = Machine()
     commit(other, 1, commands.encode(bootstrap()))
     commit(other, 9, commands.encode(enrol("x", 8, "10.66.8.0/24")))
@@ -318,13 +332,13 @@ async def test_changes_during_a_copy_are_neither_lost_nor_undone(
 
 
 class Busy:
-    """A link to a responder with room for one message; messages are applied to ``state``."""
+    """A responder's link that buffers only one message; messages are applied to ``state``."""
 
     def __init__(self, meanwhile: Callable[[State], Awaitable[None]]) -> None:
         self.state = State()
         self.is_full = False
         self._messages = iter([(Attach(0, b""),)])
-        self._meanwhile = meanwhile  # is awaited until there is room again
+        self._meanwhile = meanwhile  # is awaited while the buffer drains
 
     def send(self, frame: Frame) -> None:
         self.is_full = True
@@ -339,7 +353,7 @@ class Busy:
         return next(self._messages, ()) or await asyncio.Future()
 
 
-async def test_rows_that_change_while_there_is_no_room_are_sent_as_they_are(
+async def test_rows_that_change_while_the_send_buffer_is_full_arrive_with_their_new_values(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(publisher, "FRAME_ROWS", 1)
@@ -372,7 +386,9 @@ async def test_many_commits_at_once_reach_a_responder_in_small_frames(bench: Ben
     assert max(len(item.rows) for item in frames) <= 20
 
 
-async def test_leases_and_barriers_come_in_order(bench: Bench, client: Client) -> None:
+async def test_a_responder_gets_leases_and_a_barrier_result_follows_the_earlier_changes(
+    bench: Bench, client: Client
+) -> None:
     bench.publisher.send_lease(123.5)
     await client.until(lambda: client.lease == 123.5)
     await bench.do(enrol("b", 2, "10.66.2.0/24"))
@@ -382,7 +398,7 @@ async def test_leases_and_barriers_come_in_order(bench: Bench, client: Client) -
     assert not await client.barrier(6)
 
 
-async def test_a_responder_that_talks_nonsense_is_cut_off(bench: Bench) -> None:
+async def test_a_responder_that_sends_a_malformed_message_is_disconnected(bench: Bench) -> None:
     reader, writer = await asyncio.open_unix_connection(bench.path)
     writer.write(b"\0\0\0\3abc")
     assert await reader.read() == b""
@@ -390,7 +406,7 @@ async def test_a_responder_that_talks_nonsense_is_cut_off(bench: Bench) -> None:
     writer.close()
 
 
-async def test_responders_report_their_notifications(
+async def test_a_contacts_query_returns_the_responders_reply_or_is_empty_on_failure(
     bench: Bench, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(publisher, "QUERY_TIMEOUT_S", 0.2)

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from support.builders.state_machine import server
 from wgmap.protocol import search
 from wgmap.protocol.cluster_key import ClusterKey
-from wgmap_cluster.endpoints import invited_server
+from wgmap_cluster.membership.endpoints import invited_server
 from wgmap_cluster.replica.removal import is_removed
 from wgmap_cluster.state.rows import ServerEndpoint, SigningKey
 from wgmap_cluster.state.state import State
@@ -28,7 +28,7 @@ KEY = ClusterKey.of(1, SECRET)
         pytest.param((1,), SECRET, 2, False, id="retired key"),
     ],
 )
-async def test_only_a_signed_list_without_it_shows_a_removal(
+async def test_a_server_counts_as_removed_only_if_a_validly_signed_server_list_omits_it(
     listed: tuple[int, ...],
     secret: bytes,
     successor: int,

@@ -33,14 +33,14 @@ from wgmap.config import parse
 from wgmap.errors import UnavailableError
 from wgmap.wg.interface import InterfaceConfig, PeerConfig
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster import membership_file
 from wgmap_cluster.admin.api.root import AdminApi
 from wgmap_cluster.admin.replica import Replica as Remote
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.interfaces.control import ControlPeers
 from wgmap_cluster.log.interface import LogError, Outcome, Proposal
 from wgmap_cluster.log.voters import Member, RefusedError
-from wgmap_cluster.membership_file import SavedMembership
+from wgmap_cluster.membership import membership_file
+from wgmap_cluster.membership.membership_file import SavedMembership
 from wgmap_cluster.replica import replica as module
 from wgmap_cluster.replica.members import Roster, keep_file
 from wgmap_cluster.replica.presence import Hearing
@@ -96,20 +96,20 @@ def whole(tmp_path: Path) -> Whole:
     return Whole(tmp_path)
 
 
-async def test_it_founds_no_cluster_by_itself(whole: Whole) -> None:
+async def test_a_replica_with_an_empty_log_does_not_bootstrap_a_cluster(whole: Whole) -> None:
     async with whole.running():
         await eventually(lambda: whole.log.barriers > 5)
         assert not whole.machine.state.cluster.id
 
 
-async def test_the_leader_gives_every_server_a_vote(whole: Whole) -> None:
+async def test_the_leader_promotes_every_server_in_the_table_to_a_raft_voter(whole: Whole) -> None:
     whole.before(bootstrap(3))
     async with whole.running():
         await eventually(lambda: len(whole.log.servers) == 3)
     assert whole.log.servers["ms3"] == Member("ms3", "[fd77:6d65::3]:4343")
 
 
-async def test_a_retiring_server_loses_its_vote_before_its_row(
+async def test_a_retiring_server_is_removed_from_the_raft_voters_before_its_row_is_deleted(
     whole: Whole, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     refusals = list[str]()
@@ -129,7 +129,7 @@ async def test_a_retiring_server_loses_its_vote_before_its_row(
         assert list(whole.log.servers) == ["ms1"]
 
 
-async def test_a_retiring_leader_hands_over(whole: Whole) -> None:
+async def test_a_retiring_leader_transfers_the_leadership(whole: Whole) -> None:
     whole.before(bootstrap(2), commands.RetireServer("ms1", ORIGIN))
     async with whole.running():
         await eventually(lambda: whole.log.leads == "ms2")
@@ -150,7 +150,7 @@ async def test_the_membership_file_follows_tables_that_list_this_server(tmp_path
     keeping.cancel()
 
 
-async def test_a_server_that_kept_its_keys_saves_no_table_of_its_former_life(
+async def test_a_rejoined_server_does_not_overwrite_its_membership_file_with_an_older_table(
     tmp_path: Path,
 ) -> None:
     machine = Machine()
@@ -162,7 +162,7 @@ async def test_a_server_that_kept_its_keys_saves_no_table_of_its_former_life(
     keeping.cancel()
 
 
-async def test_tunnels_stay_as_they_are_until_it_has_caught_up(whole: Whole) -> None:
+async def test_control_tunnels_stay_unchanged_until_the_replica_has_caught_up(whole: Whole) -> None:
     left_over = InterfaceConfig(peers=(PeerConfig(UNKNOWN_KEY, allowed_ips=()),))
     await whole.device.configure(left_over)
     whole.before(bootstrap(1), enrol("a1", 1, "10.66.1.0/24"))
@@ -179,7 +179,7 @@ def admin_api(whole: Whole) -> AdminApi:
     return AdminApi(config("ms1", 1.0), replica.machine, replica.decider, None, replica.note)
 
 
-async def test_a_revocation_takes_the_control_tunnel(whole: Whole) -> None:
+async def test_revoking_a_peer_removes_its_control_tunnel(whole: Whole) -> None:
     whole.before(bootstrap(1), enrol("a1", 1, "10.66.1.0/24"), enrol("a2", 2, "10.66.2.0/24"))
     async with whole.running():
         await eventually(lambda: len(whole.device.peers) == 2)
@@ -220,7 +220,9 @@ async def test_housekeeping_proposes_nothing_that_another_server_does_not_read_y
         await eventually(lambda: whole.machine.state.cluster.clock > 0)
 
 
-async def test_an_operator_has_the_numbers_of_replica_log_and_responders(whole: Whole) -> None:
+async def test_the_status_has_the_counters_of_the_replica_the_log_and_the_responders(
+    whole: Whole,
+) -> None:
     whole.before(bootstrap(1))
     async with whole.running():
         client = await Client.attach(whole.directory / SOCKET_NAME)
@@ -241,7 +243,7 @@ def hear_hosts_elsewhere(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module.Replica, "_collect_hearings", collect)
 
 
-async def test_the_leader_moves_the_clock_and_ends_registrations(
+async def test_the_leader_advances_the_replicated_clock_and_expires_registrations(
     whole: Whole, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "TICK_S", 0.02)
@@ -258,7 +260,7 @@ async def test_the_leader_moves_the_clock_and_ends_registrations(
         await client.close()
 
 
-async def test_the_leader_deletes_an_ephemeral_peer_only_while_a_server_hears_hosts(
+async def test_the_leader_deletes_an_ephemeral_peer_only_while_some_server_sees_hosts(
     whole: Whole, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "TICK_S", 0.02)
@@ -288,7 +290,9 @@ async def followed(whole: Whole) -> AsyncIterator[Remote]:
         task.cancel()
 
 
-async def test_the_admin_process_sees_what_its_calls_changed(whole: Whole) -> None:
+async def test_the_admin_process_has_a_commands_rows_when_its_remote_call_returns(
+    whole: Whole,
+) -> None:
     whole.before(bootstrap(1), enrol("a1", 1, "10.66.1.0/24"))
     async with whole.running(), followed(whole) as remote:
         for number in range(2, 30):
@@ -307,7 +311,7 @@ async def test_the_admin_process_sees_what_its_calls_changed(whole: Whole) -> No
             await remote.hand_over("ms9")
 
 
-async def test_of_a_log_that_ends_the_admin_process_hears_why(
+async def test_a_fatal_log_error_reaches_the_admin_process_with_its_message(
     whole: Whole, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def full(command: bytes, *_: object) -> NoReturn:
@@ -322,7 +326,9 @@ async def test_of_a_log_that_ends_the_admin_process_hears_why(
             await remote.submit(b"x")
 
 
-async def test_who_waits_for_a_replica_that_ends_is_notified(whole: Whole) -> None:
+async def test_a_pending_admin_call_fails_as_unavailable_when_the_replica_stops(
+    whole: Whole,
+) -> None:
     whole.before(bootstrap(1))
     async with followed_while_it_runs(whole) as (remote, end):
         whole.log.gate.clear()
@@ -341,7 +347,7 @@ async def test_who_waits_for_a_replica_that_ends_is_notified(whole: Whole) -> No
 async def followed_while_it_runs(
     whole: Whole,
 ) -> AsyncIterator[tuple[Remote, Callable[[], object]]]:
-    """Like ``followed``, and also provide a way to stop the replica."""
+    """Connect the admin process's end of the link, with a function that stops the replica."""
     running = asyncio.create_task(whole.replica.run())
     async with followed(whole) as remote:
         yield remote, running.cancel
@@ -349,7 +355,9 @@ async def followed_while_it_runs(
         await running
 
 
-async def test_an_admin_process_forgets_a_walk_that_broke_off(tmp_path: Path) -> None:
+async def test_the_admin_process_discards_an_interrupted_full_copy_of_the_state(
+    tmp_path: Path,
+) -> None:
     """Otherwise later changes would go into the unfinished copy, which is never used."""
     remote = Remote(tmp_path / SOCKET_NAME)
     async with listening(tmp_path) as attached:
@@ -369,7 +377,7 @@ async def test_an_admin_process_forgets_a_walk_that_broke_off(tmp_path: Path) ->
             task.cancel()
 
 
-def test_a_state_from_before_its_join_does_not_remove_a_server() -> None:
+def test_a_server_missing_from_a_state_older_than_its_join_does_not_count_as_removed() -> None:
     driver = Driver()
     roster = Roster(driver.machine, SavedMembership(CLUSTER_ID, (server(4),), index=2), server(4))
     assert not roster.is_removed()

@@ -64,7 +64,7 @@ def acknowledgement(notify: MapNotify, token: SyncToken) -> bytes:
 
 
 def catch_up(actions: list[Action], name: str = "a1") -> list[MapNotify]:
-    """Return the messages with a token that go to an agent."""
+    """Return the Map-Notifies with a sync token that are sent to an agent."""
     pushed = [notify for to, notify in notifies(actions) if to == control(name)]
     return [notify for notify in pushed if notify.xtr is not None]
 
@@ -86,7 +86,7 @@ def revoked_ids(notify: MapNotify) -> set[int]:
     return {record.peer_id for record in notify.records}
 
 
-def test_who_holds_nothing_gets_the_incarnation_and_the_number_alone() -> None:
+def test_an_agent_with_an_empty_cache_gets_only_the_sync_token() -> None:
     network = Network(*ROWS, gone(1), gone(2))
     (notify,) = catch_up(network.send("a1", lookup(SyncToken(UNKNOWN, NOTHING_HELD))))
     token = token_of(notify)
@@ -94,7 +94,7 @@ def test_who_holds_nothing_gets_the_incarnation_and_the_number_alone() -> None:
     assert token.incarnation != UNKNOWN
 
 
-def test_who_missed_nothing_is_not_notified() -> None:
+def test_an_agent_with_a_current_sync_token_is_not_notified() -> None:
     network = Network(*ROWS, gone(1))
     token = introduced(network)
     assert catch_up(network.send("a1", lookup(token))) == []
@@ -104,7 +104,9 @@ def test_who_missed_nothing_is_not_notified() -> None:
 
 
 @pytest.mark.parametrize("make", [lookup, register])
-def test_another_incarnation_is_sent_whatever_the_message(make: object) -> None:
+def test_any_message_with_a_stale_incarnation_is_answered_with_the_current_sync_token(
+    make: object,
+) -> None:
     assert callable(make)
     network = Network(*ROWS, gone(1))
     network.service.on_replica_attached(network.now)
@@ -113,14 +115,14 @@ def test_another_incarnation_is_sent_whatever_the_message(make: object) -> None:
     assert token_of(notify) == token._replace(since=1)
 
 
-def test_a_registration_has_a_sync_token_but_for_a_signed_one() -> None:
+def test_only_an_unsigned_registration_is_read_as_having_a_sync_token() -> None:
     datagram = register(SyncToken(UNKNOWN, 0))
     assert len(catch_up(Network(*ROWS).send("a1", datagram))) == 1
     signed = datagram[:12] + bytes((0, 2, 0, 16)) + bytes(16) + datagram[16:]
     assert catch_up(Network(*ROWS).send("a1", signed)) == []
 
 
-def test_a_revocation_that_came_before_older_ones_is_reported() -> None:
+def test_a_revocation_that_arrived_out_of_order_is_sent_in_the_catch_up() -> None:
     """This happens when a peer is revoked while a responder receives a full copy of the tables."""
     network = Network(*ROWS, gone(3), gone(1), gone(2))
     token = introduced(network)
@@ -129,7 +131,7 @@ def test_a_revocation_that_came_before_older_ones_is_reported() -> None:
     assert revoked_ids(notify) == {3}
 
 
-def test_what_was_missed_is_reported_for_the_own_tenant_alone() -> None:
+def test_an_agent_catches_up_only_on_the_revocations_of_its_own_tenant() -> None:
     network = Network(*ROWS, gone(1), gone(2, tenant=4), gone(3), gone(4, held=False))
     token = introduced(network)
     (notify,) = catch_up(network.send("a1", lookup(token._replace(number=1))))
@@ -139,7 +141,7 @@ def test_what_was_missed_is_reported_for_the_own_tenant_alone() -> None:
     assert revoked_ids(notify) == {2}
 
 
-def test_many_are_sent_piece_by_piece_as_they_are_acknowledged() -> None:
+def test_many_revocations_are_sent_in_batches_each_after_an_acknowledgement() -> None:
     count = 3 * MAX_REVOCATION_RECORDS + 5
     network = Network(*ROWS, *map(gone, range(1, count + 1)))
     token = introduced(network)._replace(number=0)
@@ -156,7 +158,7 @@ def test_many_are_sent_piece_by_piece_as_they_are_acknowledged() -> None:
     assert len(seen) == count
 
 
-def test_those_of_other_tenants_cost_an_agent_no_message() -> None:
+def test_revocations_in_other_tenants_cause_no_message_to_an_agent() -> None:
     network = Network(*ROWS, *(gone(number, tenant=4) for number in range(1, 2001)))
     token = introduced(network)._replace(number=0)
     assert not catch_up(network.send("a1", lookup(token)))
@@ -164,7 +166,7 @@ def test_those_of_other_tenants_cost_an_agent_no_message() -> None:
     assert (token_of(notify).since, token_of(notify).number) == (0, 2001), "it leaves no gap"
 
 
-def test_catch_up_notifications_are_repeated_but_never_twice_at_a_time() -> None:
+def test_only_one_catch_up_notification_is_in_flight_and_it_is_retransmitted() -> None:
     network = Network(*ROWS, gone(1))
     token = introduced(network)._replace(number=0)
     assert len(catch_up(network.send("a1", lookup(token)))) == 1
@@ -175,14 +177,14 @@ def test_catch_up_notifications_are_repeated_but_never_twice_at_a_time() -> None
     assert len(catch_up(network.send("a1", lookup(token)))) == 1
 
 
-def test_without_a_lease_nothing_is_sent() -> None:
+def test_a_server_without_a_lease_sends_no_catch_up() -> None:
     network = Network(*ROWS, gone(1))
     token = introduced(network)._replace(number=0)
     network.now += 3600
     assert catch_up(network.send("a1", lookup(token))) == []
 
 
-def test_who_knows_of_more_than_there_is_is_set_back() -> None:
+def test_an_agent_whose_revocation_number_is_ahead_of_the_server_is_set_back() -> None:
     network = Network(*ROWS, gone(1))
     token = introduced(network)
     (notify,) = catch_up(network.send("a1", lookup(token._replace(number=7))))
@@ -197,7 +199,7 @@ def test_a_revocation_carries_its_number_to_all_agents() -> None:
 
 
 def test_an_agent_catches_up_although_revocations_were_deleted() -> None:
-    """The oldest ones make room, and the newest go with their tenant."""
+    """The oldest revocations are evicted, and the newest are deleted with their tenant."""
     network = Network(*ROWS, gone(1), gone(2), gone(3, tenant=4))
     token = introduced(network)
     assert not catch_up(network.change(tombstone(gone(1)), tombstone(gone(3))))
@@ -208,7 +210,7 @@ def test_an_agent_catches_up_although_revocations_were_deleted() -> None:
     assert (revoked_ids(notify), token_of(notify).since, token_of(notify).number) == ({4}, 2, 4)
 
 
-def test_a_gap_in_the_numbers_costs_no_turns() -> None:
+def test_a_gap_in_revocation_numbers_is_bridged_by_one_message() -> None:
     """After a restore revocations continue 2^20 higher: one message, not a thousand, bridges it."""
     after = 3 + REVOCATION_GAP
     network = Network(*ROWS, gone(3))
@@ -222,7 +224,7 @@ def test_a_gap_in_the_numbers_costs_no_turns() -> None:
     assert revoked_ids(notify) == {3, after}
 
 
-def test_a_new_responder_tells_every_agent_its_incarnation_some_at_a_time() -> None:
+def test_a_new_responder_announces_its_incarnation_to_all_agents_in_batches() -> None:
     names = [f"a{number}" for number in range(10, 110)]
     rows = [row for name in names for row in (enrolled(name), mapped(name, f"10.66.{name[1:]}.1"))]
     plain = enrolled("a5", plain=True), mapped("a5", "10.66.5.1/32", plain=True)
@@ -237,7 +239,7 @@ def test_a_new_responder_tells_every_agent_its_incarnation_some_at_a_time() -> N
     assert told == list(map(control, names))
 
 
-def test_a_token_alone_is_repeated_slowly_whatever_the_agent_sends() -> None:
+def test_an_announcement_is_retransmitted_slowly_whatever_the_agent_sends() -> None:
     network = Network(*ROWS)
     burst = [network.send("a1", lookup(SyncToken(UNKNOWN, NOTHING_HELD))) for _ in range(5)]
     assert [len(catch_up(actions)) for actions in burst] == [1, 0, 0, 0, 0]

@@ -1,6 +1,6 @@
 """The cost of a contact between ordinary hosts: a tenant's, with two addresses, behind a NAT.
 
-Python's calls are counted, because their number is the same on every machine. So drift shows.
+Function calls are counted, because their number is the same on every machine and shows regressions.
 """
 
 import sys
@@ -17,9 +17,9 @@ from msgspec.structs import replace
 from support.builders import tables
 from wgmap.lisp.codec import acknowledgement
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster import rate_limit
 from wgmap_cluster.responder import runner
 from wgmap_cluster.responder.limits import Settings
+from wgmap_cluster.runtime import rate_limit
 from wgmap_cluster.state.rows import Locator, Row, Tenant
 
 TENANT = 7

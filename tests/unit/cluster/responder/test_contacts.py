@@ -1,4 +1,4 @@
-"""Peer notifications, as a responder reports them to its replica."""
+"""The list of contacts that a responder gives to operators, with each delivery state."""
 
 import pytest
 from msgspec.structs import replace
@@ -42,7 +42,7 @@ def test_the_initiator_counts_as_notified_and_the_destination_once_it_acknowledg
     assert {contact.age_s for contact in known(network)} == {3}
 
 
-def test_who_never_acknowledged_did_not_hear_until_it_asks_itself() -> None:
+def test_an_unacknowledged_contact_is_timed_out_until_the_destination_sends_a_lookup() -> None:
     network = Network(*THREE)
     network.ask("a1", "10.66.2.1/32")
     network.tick(60.0 * LOOKUP_ATTEMPTS)
@@ -51,7 +51,7 @@ def test_who_never_acknowledged_did_not_hear_until_it_asks_itself() -> None:
     assert states(known(network, 2, 1))[2, 1] == "acknowledged"
 
 
-def test_those_of_a_peer_and_those_of_two() -> None:
+def test_contacts_can_be_filtered_by_one_peer_or_by_a_pair() -> None:
     network = Network(*THREE)
     for asker, eid in (("a1", "10.66.2.1/32"), ("a3", "10.66.2.1/32")):
         network.now += 1
@@ -64,14 +64,14 @@ def test_those_of_a_peer_and_those_of_two() -> None:
     assert len(known(network, most=1)) == 1
 
 
-def test_what_is_over_is_not_told() -> None:
+def test_expired_contacts_are_not_listed() -> None:
     network = Network(*THREE)
     network.acknowledge(network.ask("a1", "10.66.2.1/32"))
     network.now += 60 * 60 + 1  # the TTL is an hour
     assert known(network) == known(network, 1) == known(network, 1, 2) == []
 
 
-def test_the_server_set_is_no_contact() -> None:
+def test_a_subscription_to_the_server_list_is_not_listed_as_a_contact() -> None:
     network = Network(*THREE, server("ms1"))
     assert replies(network.ask("a1", "fd77:676d:6170::/64"))
     assert known(network) == []
@@ -85,7 +85,7 @@ def test_a_renamed_peer_keeps_its_contacts() -> None:
 
 
 @pytest.mark.slow
-def test_an_answer_is_bounded_whoever_asks() -> None:
+def test_the_list_of_contacts_has_a_bounded_length() -> None:
     count = subscriptions.MAX_RECENT
     peers = [f"a{n}" for n in range(10, 10 + count)]
     rows = [

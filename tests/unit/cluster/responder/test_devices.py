@@ -152,7 +152,7 @@ def test_a_malformed_query_is_counted(data: bytes) -> None:
     assert network.service.counters["rejected.malformed"] == 1
 
 
-def test_only_the_holders_hints_reach_the_other_members() -> None:
+def test_only_the_holders_device_hints_are_forwarded_to_the_other_members() -> None:
     network = start()
     [send] = sent(network.send("a1", devices.encode(HINT)))
     assert send.destination == (control("a2"), devices.GATEWAY_PORT)
@@ -174,7 +174,7 @@ def test_only_the_holder_of_its_group_reports_the_bytes_of_a_device() -> None:
     assert actions == [DeviceUsageReply(5, {10: DeviceUsage(1, most, most - 1, 2.0)})]
 
 
-def test_the_feed_names_each_change_once() -> None:
+def test_the_change_feed_lists_each_change_once() -> None:
     network = start()
     first = poll(network)
     assert first.prefixes is None
@@ -187,7 +187,7 @@ def test_the_feed_names_each_change_once() -> None:
     assert poll(network, second).prefixes == ()
 
 
-def test_the_feed_admits_what_it_does_not_know() -> None:
+def test_the_change_feed_invalidates_everything_when_its_history_is_insufficient() -> None:
     network = start()
     last = poll(network)
     network.change(*policy_rows(rule("all", "*", "*", "*")))
@@ -201,7 +201,7 @@ def test_the_feed_admits_what_it_does_not_know() -> None:
     assert not tell(network, "a1", ChangeQuery(1, last.cluster, network.index + 1))
 
 
-def test_under_a_policy_the_feed_names_all_addresses_whose_rights_change() -> None:
+def test_under_a_policy_the_change_feed_lists_all_addresses_whose_grants_change() -> None:
     network = start(*policy_rows(rule("all", "*", "*", "*")))
     last = poll(network)
     for rows, expected in (
@@ -214,7 +214,7 @@ def test_under_a_policy_the_feed_names_all_addresses_whose_rights_change() -> No
         assert set(last.prefixes or ()) == set(map(prefix, expected))
 
 
-def test_a_pair_has_the_rights_of_its_own_device() -> None:
+def test_the_grants_for_a_pair_of_addresses_follow_the_tags_of_its_device() -> None:
     policy = rule("web", "phone", "web", "tcp/443") + rule("lan", "phone", f"* {LAN}", "icmp")
     network = start(device("d11", "guest"), *policy_rows(policy))
     assert services(network, "10.66.128.10", "10.66.0.3") == "tcp/443"
@@ -230,7 +230,7 @@ def test_a_gateway_learns_nothing_about_pairs_without_its_devices() -> None:
     assert services(network, "10.66.128.10", "10.66.128.99") == ""  # Nobody has this address.
 
 
-def test_a_host_grants_the_pool_but_not_the_gateway_what_a_device_may_open() -> None:
+def test_a_host_applies_a_devices_grants_to_the_pool_but_not_to_the_gateway() -> None:
     network = start(*policy_rows(rule("web", "phone", "web", "tcp/443")))
     at_host = grants(network.ask("a1", "10.66.0.3/32"), to="a3")
     assert (at_host[POOL], at_host["10.66.0.1/32"], at_host[RESOLVER]) == ("tcp/443", "", "")
@@ -320,7 +320,7 @@ def test_a_group_that_a_restore_has_revoked_gives_no_tags(*, is_revoked: bool) -
     assert is_allowed != is_revoked
 
 
-def test_a_suspended_group_gives_no_tags_and_subscribers_hear_of_it() -> None:
+def test_a_suspended_group_gives_no_tags_and_subscribers_are_notified() -> None:
     office = group(tags="office")
     policy = policy_rows(rule("office", "office", "web", "tcp/22"))
     network = Network(office, *host("a1", of=50), *host("a3", "web"), *policy)
@@ -335,7 +335,7 @@ def test_a_suspended_group_makes_no_member_an_exit() -> None:
     assert notifies(network.change(replace(group(is_exit=True), suspended=True)))
 
 
-def test_a_device_may_use_only_an_exit() -> None:
+def test_a_device_gets_internet_grants_only_at_a_gateway_that_is_an_exit_node() -> None:
     network = start(device("d11", "guest"), device("d12", "phone", "10.66.129.0/28"))
 
     def exit_grants(name: str) -> str:
@@ -352,7 +352,7 @@ def test_a_device_may_use_only_an_exit() -> None:
     assert exit_grants("d12") == "tcp/443,from=10.66.128.12/32,to=0.0.0.0/0"  # not its network
 
 
-def test_names_of_devices_resolve_for_those_who_may_meet_them() -> None:
+def test_device_names_resolve_only_for_peers_that_the_policy_allows() -> None:
     network = start(*host("a4"), *policy_rows(rule("web", "phone", "web", "tcp/443")))
     names = network.service.names
 
@@ -385,7 +385,7 @@ def test_names_of_devices_resolve_for_those_who_may_meet_them() -> None:
         ("a5", "10.66.128.10", False),  # a member of another group
     ],
 )
-def test_a_member_gets_the_names_of_the_device_for_which_it_asks(
+def test_a_gateways_dns_query_for_a_device_gets_the_answer_for_that_device(
     sender: str, client: str, *, is_found: bool
 ) -> None:
     network = start(

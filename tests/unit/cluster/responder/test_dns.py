@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from support.builders.tables import SETTINGS, Network, control, enrolled, mapped, replies
 from wgmap.protocol.dns import CONTACT_OPTION, MAX_ADDRESSES, MAX_BYTES, NONCE_BYTES, read_query
-from wgmap_cluster.responder.dns import QUERY_PRICE
+from wgmap_cluster.responder.dns import QUERY_COST
 from wgmap_cluster.state.rows import Peer, Row, Tenant
 
 A1 = enrolled("a1", "10.66.1.1/32", "fd66::1/128", "10.77.1.0/24")
@@ -23,7 +23,7 @@ class Server:
     def __init__(self, *rows: Row) -> None:
         service = Network(*rows).service
         self.counters = service.counters
-        self.follower = service.follower
+        self.consumer = service.consumer
         self.names = service.names
 
     def ask(self, name: str, kind: str = "A", who: str = "a1") -> tuple[int, list[str]]:
@@ -52,7 +52,7 @@ def named(name: str, peer: Peer) -> Peer:
         (f"1.{'0.' * 27}6.6.d.f.ip6.arpa", "PTR", ["a1.wgmap."]),
     ],
 )
-def test_a_peer_has_its_enrolled_addresses_whether_it_is_registered_or_not(
+def test_a_name_resolves_to_the_enrolled_addresses_even_without_a_registration(
     name: str, kind: str, found: list[str]
 ) -> None:
     server = Server(A1, named("web.example", enrolled("a2", "10.66.2.1/32")))
@@ -69,7 +69,7 @@ def test_peers_that_are_revoked_or_of_other_tenants_have_no_name(name: str) -> N
 @pytest.mark.parametrize(
     "name", ["1.2.66.10.in-addr.arpa", r"1.1.10\.66.in-addr.arpa", "example.org"]
 )
-def test_every_whole_question_is_answered(name: str) -> None:
+def test_every_well_formed_query_gets_a_response(name: str) -> None:
     """An agent repeats an unanswered query at all servers, and pays for each copy."""
     server = Server(A1, named("empty..label", enrolled("a2", "10.66.2.1/32")))
     assert server.ask(name, "PTR") == (NXDOMAIN, [])
@@ -83,13 +83,13 @@ def test_a_suspended_tenant_gets_no_names() -> None:
     )
 
 
-def test_a_name_is_found_whatever_its_capitals() -> None:
+def test_names_are_resolved_case_insensitively() -> None:
     first = named("Git", enrolled("a2", "10.66.2.1/32"))
     others = [named("git", enrolled("a3", tenant=7))]
     assert Server(A1, first, *others).ask("git.wgmap") == (NOERROR, ["10.66.2.1"])
     renamed = Network(A1, first)
     renamed.change(named("web", first))
-    tables = renamed.service.follower.tables
+    tables = renamed.service.consumer.tables
     assert (tables.peer_by_dns_name("git", 0), tables.peer_by_dns_name("WEB", 0)) == (
         None,
         named("web", first),
@@ -104,16 +104,16 @@ def test_an_answer_needs_no_tcp_however_many_addresses_there_are() -> None:
 
 def test_a_removed_server_resolves_no_names() -> None:
     server = Server(A1)
-    server.follower.is_removed = True
+    server.consumer.is_removed = True
     query = dns.message.make_query("a1.wgmap", "A").to_wire()
     assert server.names.answer(query, control("a1"), 0.0).response is None
 
 
-def test_a_peer_asks_so_often_and_others_as_often_as_before() -> None:
+def test_dns_queries_are_rate_limited_per_peer() -> None:
     server = Server(A1, enrolled("a2"))
     query = dns.message.make_query("a1.wgmap", "A").to_wire()
     assert SETTINGS.requests
-    burst = SETTINGS.requests[1] // QUERY_PRICE
+    burst = SETTINGS.requests[1] // QUERY_COST
     answers = [server.names.admit(query, control("a1"), 0.0) for _ in range(2 * burst)]
     answered = sum(answers)
     assert answered == pytest.approx(burst, abs=1)
@@ -124,13 +124,13 @@ def test_a_peer_asks_so_often_and_others_as_often_as_before() -> None:
 
 
 @given(st.binary(max_size=80), st.booleans())
-def test_nothing_that_a_peer_sends_raises(data: bytes, is_query: bool) -> None:
+def test_arbitrary_bytes_as_a_dns_query_raise_no_exception(data: bytes, is_query: bool) -> None:
     head = dns.message.make_query("a1.wgmap", "A").to_wire()[:12] if is_query else b""
     Server(A1).names.answer(head + data, control("a1"), 0.0)
 
 
 @given(st.binary(min_size=NONCE_BYTES, max_size=NONCE_BYTES))
-def test_any_whole_nonce_makes_a_query_a_lookup(nonce: bytes) -> None:
+def test_a_query_with_a_complete_contact_nonce_is_also_a_lookup(nonce: bytes) -> None:
     network = Network(A1, enrolled("a2", "10.66.2.1/32"), mapped("a2", "10.66.2.1/32"))
     names = network.service.names
     option = GenericOption(CONTACT_OPTION, nonce)
@@ -140,7 +140,7 @@ def test_any_whole_nonce_makes_a_query_a_lookup(nonce: bytes) -> None:
     assert names.answer(query[:-1], control("a1"), network.now) == (None, ())
 
 
-def test_of_a_query_only_one_name_is_read() -> None:
+def test_only_the_first_name_of_a_dns_query_is_parsed() -> None:
     """The rest of a query can be crafted to parse slowly; here it is not even valid."""
     server = Server(A1)
     query = dns.message.make_query("a1.wgmap", "A", use_edns=0).to_wire()
@@ -152,7 +152,7 @@ def test_of_a_query_only_one_name_is_read() -> None:
         read_query(query[:5] + b"\x02" + query[6:26] + query[12:])
 
 
-def test_a_long_name_is_refused_and_padding_is_paid_for() -> None:
+def test_a_long_name_is_refused_and_padding_counts_against_the_rate_limit() -> None:
     server = Server(A1)
     long_name = b"\0\1\1\0\0\1" + bytes(6) + b"\1a" * 32_000 + b"\5wgmap\0\0\1\0\1"
     assert server.names.answer(long_name, control("a1"), 0.0).response is None
@@ -178,7 +178,7 @@ LABELS = [b"a1", b"A1", b"a1.wgmap", b"\xff", b"x" * 63, b"1", b"66", b"10", b"2
     st.sampled_from([1, 12, 28, 255]),
     st.integers(0, 8),
 )
-def test_whatever_is_answered_is_the_answer_to_that_query_for_a_dns_library(
+def test_a_dns_library_accepts_every_response_as_matching_its_query(
     labels: list[bytes], domain: bytes, kind: int, cut: int
 ) -> None:
     name = b"".join(bytes((len(label),)) + label for label in (*labels, domain, b""))

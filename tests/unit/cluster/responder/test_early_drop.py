@@ -51,11 +51,18 @@ def passed(udp: socket.socket) -> Counter[bytes]:
     return arrived
 
 
+def overload(served: int, late: int) -> Outcomes:
+    outcomes = Outcomes()
+    outcomes.served = served
+    outcomes.late[0] = late
+    return outcomes
+
+
 def test_only_lookups_for_contacts_are_dropped_and_only_during_the_overload(
     udp: socket.socket,
 ) -> None:
     early_drop = EarlyDrop(udp)
-    outcomes = Outcomes(served=100, late=700)
+    outcomes = overload(served=100, late=700)
     early_drop.adjust(outcomes, 0.0)
     arrived = passed(udp)
     assert COPIES / 10 < arrived[CONTACT] < COPIES / 2
@@ -65,14 +72,16 @@ def test_only_lookups_for_contacts_are_dropped_and_only_during_the_overload(
     assert passed(udp)[CONTACT] == COPIES
 
 
-def test_a_new_responder_removes_the_filter_of_the_last_one(udp: socket.socket) -> None:
-    EarlyDrop(udp).adjust(Outcomes(served=1, late=1000), 0.0)
+def test_a_new_responder_removes_the_socket_filter_of_its_predecessor(udp: socket.socket) -> None:
+    EarlyDrop(udp).adjust(overload(served=1, late=1000), 0.0)
     EarlyDrop(udp).start()
     assert passed(udp)[CONTACT] == COPIES
 
 
 @pytest.mark.parametrize("offered", [100, 150, 1000, 5000])
-def test_the_responder_reads_at_most_twice_what_it_serves_and_never_idles(offered: int) -> None:
+def test_the_responder_reads_at_most_twice_as_many_lookups_as_it_serves_and_never_idles(
+    offered: int,
+) -> None:
     capacity = 100
     part = 1.0
     for _ in range(3):

@@ -36,7 +36,7 @@ SOURCE = ("fd77:676d:6170::1", 4342)
 
 
 @given(requests)
-def test_the_usual_request_is_read_as_the_codec_reads_it(message: MapRequest) -> None:
+def test_the_fast_path_parses_a_typical_request_like_the_codec(message: MapRequest) -> None:
     data = encode(message)
     assert parse_fastpath(data, SOURCE) == parse_request(data, 0, SOURCE)
 
@@ -49,7 +49,7 @@ def in_tenant(message: MapRequest, tenant: int) -> bytes:
 
 
 @given(requests, st.sampled_from([0, 7, 8]), st.sampled_from([0, 7, 8]))
-def test_it_is_read_in_the_tenant_of_its_sender_and_in_no_other(
+def test_the_fast_path_accepts_only_requests_in_the_senders_tenant(
     message: MapRequest, asked: int, own: int
 ) -> None:
     data = in_tenant(message, asked)
@@ -58,7 +58,7 @@ def test_it_is_read_in_the_tenant_of_its_sender_and_in_no_other(
 
 
 @given(requests, st.sampled_from([0, 7]), st.data())
-def test_what_is_read_without_the_codec_is_always_a_good_request(
+def test_the_fast_path_accepts_only_valid_requests(
     message: MapRequest, tenant: int, data: st.DataObject
 ) -> None:
     raw = bytearray(in_tenant(message, tenant))

@@ -16,9 +16,9 @@ from support.builders.tables import (
     sent,
     told,
 )
-from wgmap.protocol import following
-from wgmap.protocol.holding import MESSAGE, Claim, Heartbeat, decode_standing, encode
-from wgmap_cluster.agent_config import assignment
+from wgmap.protocol import assignments
+from wgmap.protocol.holding import MESSAGE, Claim, Heartbeat, decode_holder_status, encode
+from wgmap_cluster.peer_config.agent_config import assignment
 from wgmap_cluster.state.commands import Hold
 from wgmap_cluster.state.peer_spec import GroupSpec, PeerSpec
 from wgmap_cluster.state.rows import HostReport, Peer
@@ -72,19 +72,19 @@ def test_only_the_revocations_of_hosts_go_to_agents(network: Network) -> None:
 
 
 def test_a_change_of_the_group_makes_its_members_report(network: Network) -> None:
-    tables = network.service.follower.tables
+    tables = network.service.consumer.tables
     for peer in (tables.peers[1], tables.peers[3]):
         report = HostReport("1.0", (), assignment(peer, tables).digest(), "")
         network.change(replace(peer, report=report))
     actions = network.change(replace(GROUP, name="access"))
-    notices = [send for send in sent(actions) if send.datagram.startswith(following.MESSAGE)]
+    notices = [send for send in sent(actions) if send.datagram.startswith(assignments.MESSAGE)]
     assert [send.destination[0] for send in notices] == [control("a1")]
 
 
 def test_a_claim_is_proposed_and_its_result_goes_to_all_members(network: Network) -> None:
     assert told(network.send("a2", TAKE_OVER)) == [Propose(0, Hold(GROUP.number, 2, 1))]
     actions = network.change(mapped("a2", POOL, version=2), mapped("a2", RESOLVER, version=2))
-    standings = {send.destination[0]: decode_standing(send.datagram) for send in sent(actions)}
+    standings = {send.destination[0]: decode_holder_status(send.datagram) for send in sent(actions)}
     assert {to: standing.is_yours for to, standing in standings.items()} == {
         control("a1"): False,
         control("a2"): True,
@@ -92,7 +92,9 @@ def test_a_claim_is_proposed_and_its_result_goes_to_all_members(network: Network
 
 
 @pytest.mark.parametrize("fault", ["no lease", "suspended", "no member", "malformed", "too long"])
-def test_other_claims_are_not_proposed(network: Network, fault: str) -> None:
+def test_an_invalid_or_unauthorised_claim_to_be_holder_is_not_proposed(
+    network: Network, fault: str
+) -> None:
     if fault == "no lease":
         network.lease(0.0)
     elif fault == "suspended":

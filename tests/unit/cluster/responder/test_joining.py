@@ -45,11 +45,11 @@ def answer(actions: list[Action]) -> Answer:
 def committed(made: Network, proposed: Propose) -> list[Action]:
     """Commit a command, as the replica and the state machine do."""
     assert isinstance(proposed.command, Join)
-    made.change(*invitations.join(made.service.follower.tables, proposed.command).rows)
+    made.change(*invitations.join(made.service.consumer.tables, proposed.command).rows)
     return made.service.on_replica_message(ProposeResult(proposed.number, applied=True), made.now)
 
 
-def test_a_host_learns_who_it_is_once_the_log_has_it() -> None:
+def test_a_joining_host_gets_its_identity_after_the_commit() -> None:
     made = network()
     (proposed,) = told(ask(made))
     assert isinstance(proposed, Propose)
@@ -62,14 +62,14 @@ def test_a_host_learns_who_it_is_once_the_log_has_it() -> None:
     assert answer(ask(made)) == joined, "asked again: the same, without the log"
 
 
-def test_a_late_host_is_rejected_without_the_log() -> None:
+def test_a_join_with_a_used_invitation_is_refused_without_a_log_entry() -> None:
     made = network()
     made.change(replace(ROW, joined=1, last="db"))
     refused = answer(ask(made))
     assert refused == Answer(Status.REFUSED, "the invitation has been used: db joined with it")
 
 
-def test_without_a_quorum_a_host_is_to_ask_again() -> None:
+def test_without_a_quorum_a_joining_host_is_told_to_retry() -> None:
     made = network()
     (proposed,) = told(ask(made))
     assert isinstance(proposed, Propose)
@@ -78,7 +78,7 @@ def test_without_a_quorum_a_host_is_to_ask_again() -> None:
     assert told(ask(made)), "and is proposed again then"
 
 
-def test_an_invitation_opens_nothing_else() -> None:
+def test_an_invitations_tunnel_serves_only_join_requests() -> None:
     made = network()
     made.change(enrolled("a1"))
     assert not ask(made, at="fd77:676d:6170::def")
@@ -99,7 +99,7 @@ def test_an_invitation_opens_nothing_else() -> None:
     ],
     ids=["host", "server", "mesh"],
 )
-def test_nobody_joins_with_a_key_of_zeros(fields: list[object]) -> None:
+def test_a_join_with_an_all_zero_key_is_refused(fields: list[object]) -> None:
     made = Network(server("ms1"), replace(ROW, name="new", for_server=len(fields) > 2))
     data = MESSAGE + msgpack.encode(fields)
     assert not list(made.service.serve(data, (AT, 40000), made.now))
@@ -113,7 +113,7 @@ def test_a_long_request_is_refused_by_its_length() -> None:
         assert len(list(made.service.serve(data, (AT, 40000), made.now))) == proposals
 
 
-def test_one_invitation_leaves_room_for_the_hosts_of_another() -> None:
+def test_one_invitation_cannot_block_the_joins_of_another() -> None:
     made = network()
     elsewhere = "fd77:676d:6170::def"
     made.change(replace(ROW, id="i2", keys=(key("other"),), addresses=(packed(elsewhere),)))
@@ -123,12 +123,12 @@ def test_one_invitation_leaves_room_for_the_hosts_of_another() -> None:
     assert told(ask(made, at=elsewhere))
 
 
-def test_names_of_hosts_are_made_names_of_peers() -> None:
+def test_host_names_are_sanitized_into_valid_peer_names() -> None:
     given = "Web1.example.org", "Größe_7", "--", "x" * 80
     assert [*map(sanitize_host_name, given)] == ["web1", "gr-e-7", "host", "x" * 40]
 
 
-def test_a_host_learns_of_an_expiry_that_the_tables_do_not_show_yet() -> None:
+def test_a_host_learns_of_an_expired_invitation_before_the_tables_show_the_expiry() -> None:
     made = network()
     (proposed,) = ask(made)
     assert isinstance(proposed, Propose)
@@ -146,7 +146,7 @@ def test_a_removed_server_is_silent_until_it_has_a_lease_again() -> None:
     assert len(ask(made)) == 1
 
 
-def test_the_holder_of_another_invitation_cannot_divert_an_answer() -> None:
+def test_a_host_with_another_invitation_cannot_divert_the_answer_to_a_join() -> None:
     made = network()
     elsewhere = "fd77:676d:6170::def"
     made.change(replace(ROW, id="i2", keys=(key("other"),), addresses=(packed(elsewhere),)))

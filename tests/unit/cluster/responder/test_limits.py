@@ -34,7 +34,7 @@ from wgmap.lisp.sync_token import SyncToken
 from wgmap_cluster.responder import outbox
 from wgmap_cluster.responder.actions import Action, Send
 from wgmap_cluster.responder.limits import Settings
-from wgmap_cluster.responder.shares import Room
+from wgmap_cluster.responder.shares import Quota
 from wgmap_cluster.responder.subscriptions import Subscriptions
 from wgmap_cluster.responder.tables import AddressSpace
 from wgmap_cluster.state.rows import Locator, Revocation, Row
@@ -100,7 +100,9 @@ def parsed(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 
 @pytest.mark.parametrize("kind", [0, 1, 2, 4, 5, 8, 15])
-def test_nothing_but_a_registration_is_parsed_if_it_is_long(kind: int, parsed: list[int]) -> None:
+def test_long_datagrams_other_than_registrations_are_dropped_unparsed(
+    kind: int, parsed: list[int]
+) -> None:
     network = Network(*hosts(1, 2))
     assert not network.send("a1", bytes((kind << 4,)) + bytes(60_000))
     assert not parsed
@@ -109,7 +111,7 @@ def test_nothing_but_a_registration_is_parsed_if_it_is_long(kind: int, parsed: l
 
 
 @pytest.mark.parametrize("length", [20, 130, 1400])
-def test_requests_that_need_the_codec_are_paid_by_their_length(
+def test_requests_that_need_the_general_codec_are_charged_by_length(
     length: int, parsed: list[int]
 ) -> None:
     network = Network(*hosts(1))
@@ -119,7 +121,7 @@ def test_requests_that_need_the_codec_are_paid_by_their_length(
     assert 0 < sum(parsed) < 25_000
 
 
-def test_requests_that_were_admitted_together_are_not_parsed_on_credit(parsed: list[int]) -> None:
+def test_requests_admitted_in_one_batch_are_not_parsed_beyond_the_budget(parsed: list[int]) -> None:
     network = Network(*hosts(1))
     source = control("a1"), 4342
     several = request(*map(address, range(100, 132)))
@@ -138,7 +140,7 @@ def test_many_lookups_in_one_datagram_cost_more_than_as_many_datagrams() -> None
 
 
 @pytest.mark.parametrize("data", [b"", b"\x10", b"\x30", b"\x50", b"\x80", b"\xff"])
-def test_anything_counts(data: bytes) -> None:
+def test_datagrams_of_any_content_count_against_the_rate_limit(data: bytes) -> None:
     network = Network(*hosts(1))
     source = control("a1"), 4342
     assert network.send("a1", data) == []
@@ -160,7 +162,7 @@ def test_registrations_are_limited_by_the_mappings_that_they_touch(prefixes: int
 # ------------------------------------------------------------------- answers and notifications
 
 
-def test_large_answers_are_limited_and_leave_the_other_lookups_of_their_asker_alone() -> None:
+def test_large_answers_are_rate_limited_apart_from_the_requesters_other_lookups() -> None:
     network = Network(*hosts(1, 2), *router("a3"))
     large = request("10.66.200.1/32", nonce=1)
     answered = sum(size(sent(network.send("a1", large))) for _ in range(1000))
@@ -171,7 +173,7 @@ def test_large_answers_are_limited_and_leave_the_other_lookups_of_their_asker_al
 
 
 @pytest.mark.slow
-def test_a_peer_pays_for_the_notifications_of_its_lookups_and_for_their_repeats() -> None:
+def test_a_peer_is_charged_for_the_notifications_and_retransmissions_of_its_lookups() -> None:
     offline = range(10, 1010)
     network = Network(*router("a1"), *hosts(*offline))
     notified = 0
@@ -181,7 +183,7 @@ def test_a_peer_pays_for_the_notifications_of_its_lookups_and_for_their_repeats(
     assert MEGABYTE < notified < 20 * 6 * MEGABYTE  # 20 s
 
 
-def test_acknowledgements_of_large_notifications_take_nothing_from_their_sender() -> None:
+def test_acknowledging_large_notifications_does_not_use_up_the_senders_budget() -> None:
     network = Network(*router("a1"), *hosts(2, 3), settings=replace(SETTINGS, per_pair=(1.0, 9999)))
     for number in range(400):
         acknowledge(network, network.ask("a1", address(2), nonce=NONCE + number))
@@ -194,7 +196,7 @@ def test_acknowledgements_of_large_notifications_take_nothing_from_their_sender(
 
 
 @pytest.mark.slow
-def test_the_changes_of_a_peer_are_paced_by_what_its_subscribers_are_sent() -> None:
+def test_the_changes_of_a_peer_are_paced_by_the_traffic_to_its_subscribers() -> None:
     subscribers = range(10, 310)
     settings = replace(SETTINGS, changes_per_subject=(1000.0, 1000))  # or that limit comes first
     network = Network(*router("a1"), *hosts(2, *subscribers), settings=settings)
@@ -215,7 +217,7 @@ def test_the_changes_of_a_peer_are_paced_by_what_its_subscribers_are_sent() -> N
     assert informed >= {control(f"a{number}") for number in subscribers}
 
 
-def test_a_peer_in_debt_delays_an_operators_change_of_it_for_seconds_at_most() -> None:
+def test_an_operators_change_of_a_peer_over_its_budget_is_delayed_only_for_seconds() -> None:
     settings = replace(SETTINGS, fan_out=(1.0, 1))
     subscribers = range(10, 110)
     network = Network(*router("a1"), *hosts(*subscribers), settings=settings)
@@ -257,7 +259,7 @@ def test_all_destinations_of_a_burst_of_first_contacts_are_notified() -> None:
     assert sum(len(of_type(actions, TYPE_MAP_NOTIFY)) for actions in lookups) == len(destinations)
 
 
-def test_cutting_other_peers_out_of_many_prefixes_takes_a_limited_number_of_steps(
+def test_splitting_many_prefixes_around_holes_takes_a_bounded_number_of_steps(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     subnets = [f"10.66.{third}.0/24" for third in range(4, 68)]
@@ -276,18 +278,18 @@ def test_cutting_other_peers_out_of_many_prefixes_takes_a_limited_number_of_step
     assert len(steps) < 1000
 
 
-def test_changes_and_their_repeats_are_sent_a_few_in_each_turn() -> None:
-    """A lookup that comes meanwhile waits for one turn."""
+def test_changes_and_retransmissions_are_sent_in_small_batches() -> None:
+    """A lookup that arrives meanwhile waits for only one batch."""
     subscribers = range(10, 310)
     network = Network(*hosts(1, *subscribers), settings=Settings(SETTINGS.address))
     for number in subscribers:
         network.ask(f"a{number}", address(1), nonce=1)
-    turns = [sent(network.change(mapped("a1", address(1), version=2)))]
+    batches = [sent(network.change(mapped("a1", address(1), version=2)))]
     for now in (network.now, network.now + outbox.FIRST_RETRY_S):
         while network.service.next_tick(now) <= now:
-            turns.append(sent(network.service.tick(now)))
-    assert max(map(len, turns)) <= 5
-    assert sum(map(len, turns)) == 2 * len(subscribers)
+            batches.append(sent(network.service.tick(now)))
+    assert max(map(len, batches)) <= 5
+    assert sum(map(len, batches)) == 2 * len(subscribers)
 
 
 # ------------------------------------------------------------------------------------ catch-up
@@ -320,13 +322,13 @@ def knowing(number: int) -> bytes:
 
 def test_an_old_sync_token_causes_no_scan_of_all_revocations() -> None:
     network = with_revocations(3000)
-    tables = network.service.follower.tables
+    tables = network.service.consumer.tables
     visited = tables.revocations = Visited(tables.revocations)
     assert of_type(network.send("a1", knowing(5)), TYPE_MAP_NOTIFY)
     assert 0 < visited.visits <= 2 * outbox.MAX_REVOCATION_RECORDS
 
 
-def test_catching_up_is_paced_and_completes() -> None:
+def test_the_catch_up_on_revocations_is_paced_and_completes() -> None:
     count = 3000
     network = with_revocations(count)
     actions = network.send("a1", knowing(0))
@@ -362,7 +364,7 @@ def test_one_peer_cannot_fill_the_table_of_waiting_refreshes() -> None:
 
 
 def test_one_agent_cannot_evict_the_subscriptions_of_others() -> None:
-    subscriptions = Subscriptions(Room(10, 1), max_per_subject=10, max_per_agent=4)
+    subscriptions = Subscriptions(Quota(10, 1), max_per_subject=10, max_per_agent=4)
     subscriptions.add(100, 1, 0.0, 10.0)
     for subject in range(200, 300):
         subscriptions.add(subject, 2, 0.0, 10.0)
@@ -392,7 +394,7 @@ def test_an_agent_that_acknowledges_nothing_evicts_only_its_own_notifications(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("tenant", [7, 0])
-def test_an_agent_makes_a_thousand_first_contacts_a_second_with_hosts_that_are_off(
+def test_the_limits_allow_a_thousand_contacts_a_second_with_offline_hosts(
     tenant: int,
 ) -> None:
     others = range(10, 1010)
@@ -405,7 +407,7 @@ def test_an_agent_makes_a_thousand_first_contacts_a_second_with_hosts_that_are_o
             assert is_answered(network, "a1", lookup)
 
 
-def test_a_plain_client_makes_fifty_encapsulated_lookups_a_second() -> None:
+def test_the_limits_allow_a_plain_lisp_client_fifty_encapsulated_lookups_a_second() -> None:
     network = Network(enrolled("a1", plain=True), *hosts(2))
     inner = MapRequest(1, (RLOC,), (RequestRecord(Eid(ipaddress.ip_network(address(2)))),))
     for nonce in range(1000):

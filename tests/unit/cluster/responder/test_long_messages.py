@@ -1,4 +1,4 @@
-"""Whose parts a responder holds, in which share, and who gets parts from it."""
+"""Fragments of long messages at a responder: their senders, recipients and memory quota."""
 
 import pytest
 
@@ -15,7 +15,7 @@ FIRST, LAST = parts.split(LONG)
 @pytest.mark.parametrize(
     ("hosts", "share"), [(1, parts.MAX_HELD_PER_SENDER), (50, parts.MAX_HELD_PER_TENANT)]
 )
-def test_unfinished_messages_take_only_their_share(hosts: int, share: int) -> None:
+def test_incomplete_messages_stay_within_their_reassembly_quota(hosts: int, share: int) -> None:
     hostile = [f"a{number}" for number in range(2, 2 + hosts)]
     service = Network(enrolled("a1"), *(enrolled(name, tenant=7) for name in hostile)).service
     honest = control("a1"), LISP_PORT
@@ -27,19 +27,19 @@ def test_unfinished_messages_take_only_their_share(hosts: int, share: int) -> No
     assert service.reassemble(LAST, honest) == LONG
 
 
-def test_only_peers_may_send_parts() -> None:
+def test_only_enrolled_peers_may_send_fragments() -> None:
     service = Network(enrolled("a1", revoked=True)).service
     for part in (FIRST, LAST):
         assert service.reassemble(part, (control("a1"), LISP_PORT)) is None
     assert service.counters["rejected.unknown_source"] == 2
 
 
-def test_all_but_plain_lisp_clients_get_parts() -> None:
+def test_long_messages_are_fragmented_except_for_plain_lisp_clients() -> None:
     service = Network(enrolled("a1"), enrolled("a2", plain=True)).service
     agent, plain, joining = (Send((control(name), LISP_PORT), LONG) for name in ("a1", "a2", "a3"))
     assert service.split(agent) == service.split(joining) == [FIRST, LAST]
     assert service.split(plain) == [LONG]
 
 
-def test_the_messages_that_nobody_splits_fit_one_packet() -> None:
+def test_messages_that_are_never_fragmented_fit_one_packet() -> None:
     assert max(MAX_JOIN_BYTES, devices.MAX_QUERY_BYTES, dns.MAX_BYTES) <= parts.PACKET_BYTES

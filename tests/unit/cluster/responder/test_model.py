@@ -84,7 +84,7 @@ def test_hosts_are_answered_with_all_records_of_their_peer(
         assert list(reply.records) == [replace(r, authoritative=fresh) for r in records]
 
 
-def test_an_acknowledgement_that_is_not_its_push_to_the_byte_is_unknown() -> None:
+def test_an_acknowledgement_that_differs_from_its_notification_counts_as_unknown() -> None:
     network = Network(
         enrolled("a1"),
         enrolled("a2"),

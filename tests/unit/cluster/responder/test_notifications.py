@@ -75,7 +75,7 @@ def acknowledge(network: Network, name: str, push: MapNotify) -> None:
 
 
 def settled(*rows: Row) -> Network:
-    """A network in which a1 has asked for a2, and all pushes are acknowledged."""
+    """Return a network in which a1 has looked up a2, and all notifications are acknowledged."""
     network = Network(*THREE, *rows)
     network.acknowledge(network.ask("a1", "10.66.2.1/32"))
     return network
@@ -84,7 +84,7 @@ def settled(*rows: Row) -> Network:
 # ----------------------------------------------------------------------- peer notifications
 
 
-def test_the_destination_is_notified_of_the_whole_requester_before_the_answer() -> None:
+def test_the_destination_gets_all_records_of_the_requester_before_the_reply_is_sent() -> None:
     network = Network(*THREE)
     actions = network.ask("a1", "10.66.2.1/32")
     assert [type(decode(s.datagram)).__name__ for s in sent(actions)] == ["MapNotify", "MapReply"]
@@ -132,7 +132,7 @@ def test_the_role_of_a_group_reaches_the_subscribers_of_its_members(by_snapshot:
     assert not push.records[0].is_exit
 
 
-def test_a_push_is_repeated_with_growing_pauses_until_it_is_given_up() -> None:
+def test_a_notification_is_retransmitted_with_backoff_until_its_last_attempt() -> None:
     network = Network(*THREE)
     (first,) = told(network.ask("a1", "10.66.2.1/32"), "a2")
     start = network.now
@@ -148,7 +148,7 @@ def test_a_push_is_repeated_with_growing_pauses_until_it_is_given_up() -> None:
     assert len(told(network.tick(30), "a2")) == 0
 
 
-def test_only_the_agents_own_acknowledgement_with_the_nonce_ends_a_push() -> None:
+def test_only_the_agents_own_acknowledgement_with_the_nonce_ends_retransmission() -> None:
     network = Network(*THREE)
     (push,) = told(network.ask("a1", "10.66.2.1/32"), "a2")
     network.send("a3", encode(MapNotifyAck(push.nonce, push.records)))
@@ -160,7 +160,7 @@ def test_only_the_agents_own_acknowledgement_with_the_nonce_ends_a_push() -> Non
     assert told(network.tick(60), "a2") == []
 
 
-def test_one_push_is_out_for_a_pair_and_the_newer_takes_its_place() -> None:
+def test_a_newer_notification_replaces_the_pending_one_for_the_same_pair() -> None:
     network = Network(*THREE)
     (first,) = told(network.ask("a1", "10.66.2.1/32"), "a2")
     (second,) = told(network.ask("a1", "10.66.2.1/32", nonce=NONCE + 1), "a2")
@@ -186,14 +186,14 @@ def test_the_nonce_of_a_lookup_says_whether_its_destination_is_notified(
             network.acknowledge(actions)
 
 
-def test_who_notifies_nobody_is_notified_of_changes_all_the_same() -> None:
+def test_a_lookup_without_the_notify_bit_still_subscribes_to_changes() -> None:
     network = Network(*THREE)
     assert notifies(network.ask("a1", "10.66.2.1/32", nonce=7)) == []
     (push,) = told(network.change(mapped("a2", "10.66.2.1/32", version=2)), "a1")
     assert not push.nonce & NOTIFIES
 
 
-def test_two_that_choose_the_same_nonce_for_one_destination_are_both_made_known() -> None:
+def test_two_requesters_with_the_same_nonce_are_both_notified_to_the_destination() -> None:
     network = Network(*THREE)
     pushes = [told(network.ask(name, "10.66.2.1/32"), "a2")[0] for name in ("a1", "a3")]
     assert [push.nonce for push in pushes] == [NONCE, NONCE]
@@ -204,7 +204,7 @@ def test_two_that_choose_the_same_nonce_for_one_destination_are_both_made_known(
     assert network.service.counters["notification.acknowledged"] == 2
 
 
-def test_a_lookup_that_is_repeated_has_its_notification_repeated_no_faster() -> None:
+def test_a_repeated_lookup_does_not_speed_up_the_retransmission_of_its_notification() -> None:
     network = Network(*THREE)
     for _ in range(3):
         network.ask("a1", "10.66.2.1/32")
@@ -212,7 +212,7 @@ def test_a_lookup_that_is_repeated_has_its_notification_repeated_no_faster() -> 
     assert len(told(network.tick(0.2), "a2")) == 2, "after 0.05 s and 0.1 s more"
 
 
-def test_a_change_in_the_place_of_a_push_still_says_why_the_requester_asked() -> None:
+def test_a_change_that_replaces_a_pending_notification_keeps_the_lookups_nonce() -> None:
     network = Network(*THREE)
     (first,) = told(network.ask("a1", "10.66.2.1/32"), "a2")
     (moved,) = told(network.change(mapped("a1", "10.66.1.1/32", version=2)), "a2")
@@ -231,7 +231,7 @@ def test_a_revocation_never_has_the_nonce_of_a_lookup() -> None:
     assert not push.nonce & NOTIFIES
 
 
-def test_who_is_renamed_while_it_repeats_its_lookup_is_one_requester() -> None:
+def test_a_requester_renamed_between_repeated_lookups_has_one_notification() -> None:
     network = Network(*THREE[:2], THREE[3], THREE[5])
     (first,) = told(network.ask("a1", "10.66.2.1/32"), "a2")
     for name in ("b1", "a1"):
@@ -242,7 +242,7 @@ def test_who_is_renamed_while_it_repeats_its_lookup_is_one_requester() -> None:
         assert told(network.tick(1), "a2") == []
 
 
-def test_nobody_is_introduced_who_has_registered_nothing_or_asks_for_itself() -> None:
+def test_a_lookup_by_an_unregistered_peer_or_for_itself_causes_no_notification() -> None:
     network = Network(*THREE, enrolled("a6"))
     assert notifies(network.ask("a6", "10.66.2.1/32")) == []
     assert notifies(network.ask("a1", "10.66.1.1/32")) == []
@@ -264,7 +264,7 @@ def test_peer_notifications_are_limited_for_requester_and_destination_and_counte
 # ----------------------------------------------------------------------------------- changes
 
 
-def test_a_change_is_pushed_at_once_to_who_asked_and_to_who_was_pushed() -> None:
+def test_a_change_is_sent_at_once_to_both_requester_and_destination_of_a_lookup() -> None:
     network = settled()
     actions = network.change(mapped("a2", "10.66.2.1/32", version=2, rloc="192.0.2.99"))
     (push,) = told(actions, "a1")
@@ -278,18 +278,18 @@ def test_a_change_is_pushed_at_once_to_who_asked_and_to_who_was_pushed() -> None
     assert len(repeated) == CHANGE_ATTEMPTS - 1
 
 
-def test_who_asked_longer_ago_than_the_ttl_is_not_told() -> None:
+def test_an_agent_whose_subscription_has_expired_is_not_notified() -> None:
     network = settled()
     network.now += 3601
     assert notifies(network.change(mapped("a2", "10.66.2.1/32", version=2))) == []
 
 
-def test_an_unchanged_row_is_no_change() -> None:
+def test_an_unchanged_row_causes_no_notification() -> None:
     network = settled()
     assert network.change(mapped("a2", "10.66.2.1/32")) == []
 
 
-def test_a_notification_names_all_that_a_peer_has_and_nothing_that_it_lost() -> None:
+def test_a_notification_lists_all_current_mappings_of_a_peer_and_no_withdrawn_ones() -> None:
     network = settled(mapped("a2", "fd66::2/128"))
     (push,) = told(network.change(unmapped("fd66::2/128")), "a1")
     (left,) = push.records
@@ -297,14 +297,14 @@ def test_a_notification_names_all_that_a_peer_has_and_nothing_that_it_lost() -> 
     assert (left.peer_id, left.partial) == (2, False)
 
 
-def test_the_last_mapping_of_a_peer_is_withdrawn_from_all_who_hold_it() -> None:
+def test_the_last_mapping_of_a_peer_is_withdrawn_from_all_subscribers() -> None:
     network = settled()
     (push,) = told(network.change(unmapped("10.66.2.1/32")), "a1")
     assert [(str(r.eid.prefix), r.ttl_minutes) for r in push.records] == [("10.66.2.1/32", 0)]
     assert push.records[0].peer_id == 2
 
 
-def test_a_router_with_many_hosts_of_others_in_its_prefix_is_notified_of_as_any_peer() -> None:
+def test_changes_of_a_router_with_many_holes_in_its_prefix_are_notified_normally() -> None:
     others = enrolled("a3", *(f"10.66.1.{n}/32" for n in range(2, 250, 4)))
     network = Network(enrolled("a1"), enrolled("a2"), mapped("a2", "10.66.2.1/32"), others)
     network.change(router := mapped("a1", "10.66.1.0/24"))
@@ -316,10 +316,10 @@ def test_a_router_with_many_hosts_of_others_in_its_prefix_is_notified_of_as_any_
     moved = structs.replace(mapped("a1", "10.66.1.0/24", rloc=RLOC), version=router.version + 1)
     (push,) = told(network.change(moved), "a2")
     assert {str(record.locators[0].address) for record in push.records} == {RLOC}
-    assert not push.records[0].partial, "earlier pieces may be wrong now"
+    assert not push.records[0].partial, "earlier subprefixes may be wrong now"
 
 
-def test_a_prefix_that_is_enrolled_inside_a_mapping_is_taken_from_who_holds_that() -> None:
+def test_a_prefix_enrolled_inside_a_mapping_is_cut_out_at_the_mappings_subscribers() -> None:
     network = Network(*THREE, enrolled("a40"), mapped("a40", "10.66.40.0/24"))
     network.acknowledge(network.ask("a1", "10.66.40.7/32"))
     actions = network.change(enrolled("a5", "10.66.40.0/25"))
@@ -330,7 +330,7 @@ def test_a_prefix_that_is_enrolled_inside_a_mapping_is_taken_from_who_holds_that
     assert prefixes(push) == {"10.66.40.0/24"}
 
 
-def test_who_missed_an_eid_is_notified_when_it_appears() -> None:
+def test_an_agent_with_a_negative_answer_is_notified_when_the_eid_is_registered() -> None:
     network = Network(*THREE, enrolled("a4"))
     network.ask("a1", "10.66.4.1/32")
     (push,) = told(network.change(mapped("a4", "10.66.4.0/24")), "a1")
@@ -340,7 +340,7 @@ def test_who_missed_an_eid_is_notified_when_it_appears() -> None:
     assert told(network.change(mapped("a4", "10.66.5.0/24")), "a3") == []
 
 
-def test_a_lookup_in_vain_is_of_one_tenant_and_displaces_no_other_agents() -> None:
+def test_negative_subscriptions_are_per_tenant_and_evict_none_of_other_agents() -> None:
     other = enrolled("a7", "10.66.0.0/16", tenant=7)
     network = Network(*THREE, enrolled("a4"), other)
     network.ask("a3", "10.66.4.1/32")
@@ -362,7 +362,7 @@ def test_a_postponed_change_shows_in_the_gauges_until_it_is_sent() -> None:
     assert gauges(network.now)["tenants_notifying"] == 0
 
 
-def test_many_changes_of_one_subject_are_put_together() -> None:
+def test_many_changes_of_one_subject_are_coalesced() -> None:
     network = settled()
     pushes = []
     for version in range(2, 102):
@@ -394,7 +394,7 @@ def test_a_peer_with_many_prefixes_is_published_less_often(prefix_count: int, pe
     assert churn(range(100, 300)) == pytest.approx(10 * per_s, rel=0.25)
 
 
-def test_a_plain_client_is_asked_to_ask_again() -> None:
+def test_a_plain_lisp_client_gets_a_solicit_map_request_after_a_change() -> None:
     network = Network(*THREE, enrolled("a5"), mapped("a5", "10.66.5.0/24", plain=True))
     assert len(replies(network.ask("a5", "10.66.2.1/32"))) == 1
     actions = network.change(mapped("a2", "10.66.2.1/32", version=2))
@@ -416,7 +416,7 @@ def test_a_plain_client_is_notified_of_the_change_of_a_prefix_by_an_address_in_i
     assert Eid(ipaddress.ip_network("10.66.32.0/32")) in sources
 
 
-def test_a_plain_client_is_notified_of_a_mapping_that_is_gone() -> None:
+def test_a_plain_lisp_client_is_notified_of_a_withdrawn_mapping() -> None:
     """Otherwise the client would send to the old locator for up to an hour."""
     network = Network(*THREE, enrolled("a5"), mapped("a5", "10.66.5.0/24", plain=True))
     network.ask("a5", "10.66.2.1/32")
@@ -426,7 +426,7 @@ def test_a_plain_client_is_notified_of_a_mapping_that_is_gone() -> None:
     assert smr.source_eid == Eid(ipaddress.ip_network("10.66.2.1/32"))
 
 
-def test_changes_of_the_server_set_are_pushed_to_who_asked_for_it() -> None:
+def test_changes_of_the_server_list_are_sent_to_its_subscribers() -> None:
     network = Network(*THREE, server("ms1"))
     network.ask("a1", "fd77:676d:6170::/64")
     (push,) = told(network.change(server("ms2")), "a1")
@@ -441,7 +441,7 @@ def version(number: int, name: str = "a2") -> Mapping:
     return mapped(name, where, version=number, rloc=RLOC)
 
 
-def test_an_unreachable_agent_is_notified_of_what_is_now_when_it_sends_anything() -> None:
+def test_an_unreachable_agent_gets_the_current_state_when_it_sends_any_message() -> None:
     network = settled(mapped("a2", "fd66::2/128"))
     network.change(unmapped("fd66::2/128"))
     assert len(told(network.tick(100), "a1")) == CHANGE_ATTEMPTS - 1
@@ -456,7 +456,7 @@ def test_an_unreachable_agent_is_notified_of_what_is_now_when_it_sends_anything(
     assert waiting(network) == 0
 
 
-def test_a_lookup_of_an_unreachable_agent_is_notified_as_often_as_any_other() -> None:
+def test_a_lookups_notification_gets_all_attempts_even_to_an_unreachable_agent() -> None:
     network = settled()
     network.change(version(2))
     network.tick(100)
@@ -477,7 +477,7 @@ def test_an_agent_that_is_back_just_after_the_last_attempt_is_notified_all_the_s
     assert told(network.ask("a1", "10.66.99.1/32"), "a1")
 
 
-def test_an_agent_that_is_there_and_acknowledges_nothing_is_not_sent_the_same_for_ever() -> None:
+def test_retransmissions_to_an_active_agent_that_never_acknowledges_end() -> None:
     network = settled()
     network.change(version(2))
     for _ in range(100):
@@ -487,7 +487,9 @@ def test_an_agent_that_is_there_and_acknowledges_nothing_is_not_sent_the_same_fo
     assert waiting(network) == 0
 
 
-def test_what_is_due_for_one_unreachable_agent_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_pending_notifications_of_an_unreachable_agent_are_bounded(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(outbox, "MAX_PENDING", 5)
     names = [f"a{number}" for number in range(10, 40)]
     network = settled(*(row for name in names for row in (enrolled(name), version(1, name))))
@@ -507,7 +509,7 @@ def waiting(network: Network) -> int:
     ]
 
 
-def test_so_many_changes_are_sent_to_one_agent_at_a_time_and_lookups_do_not_wait_for_them() -> None:
+def test_changes_in_flight_to_one_agent_are_limited_and_do_not_delay_lookups() -> None:
     names = [f"a{number}" for number in range(10, 10 + MAX_IN_FLIGHT + 100)]
     rows = [(enrolled(name), version(1, name)) for name in names]
     network = settled(*(row for pair in rows for row in pair))
@@ -516,7 +518,7 @@ def test_so_many_changes_are_sent_to_one_agent_at_a_time_and_lookups_do_not_wait
         network.acknowledge(network.ask("a1", eid))
     pushed = network.change(*(version(2, name) for name in names))
     assert len(told(pushed, "a1")) == MAX_IN_FLIGHT
-    assert told(network.ask("a3", "10.66.1.1/32"), "a1"), "in the same turn"
+    assert told(network.ask("a3", "10.66.1.1/32"), "a1"), "in the same batch"
     seen: set[str] = set()
     while pushed:
         seen |= {prefix for push in told(pushed, "a1") for prefix in prefixes(push)}
@@ -536,7 +538,7 @@ def revoked(network: Network, name: str) -> list[Action]:
     )
 
 
-def test_a_revocation_is_pushed_to_all_agents_and_repeated_long() -> None:
+def test_a_revocation_is_sent_to_all_agents_and_retransmitted_for_long() -> None:
     network = settled()
     actions = revoked(network, "a2")
     for name in ("a1", "a3"):
@@ -549,7 +551,7 @@ def test_a_revocation_is_pushed_to_all_agents_and_repeated_long() -> None:
     assert network.ask("a2", "10.66.1.1/32") == []
 
 
-def test_a_revocation_says_so_also_where_the_mapping_is_the_whole_prefix() -> None:
+def test_a_withdrawal_of_the_same_prefix_does_not_replace_a_revocation() -> None:
     """An earlier or simultaneous withdrawal of the same prefix must not replace the revocation."""
     for before in ((), (unmapped("10.66.2.1/32"),)):
         network = settled()
@@ -607,7 +609,7 @@ def test_a_revocation_goes_to_a_large_fleet_at_a_fixed_rate(
     assert counts == pytest.approx([150, 250, 300], abs=3)
 
 
-def test_the_room_for_subscriptions_grows_with_the_fleet_and_an_eviction_is_reported(
+def test_the_subscription_table_grows_with_the_fleet_and_an_eviction_is_reported(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(notifier, "MIN_SUBSCRIPTIONS", 4)
@@ -690,7 +692,7 @@ def test_all_agents_of_a_large_network_may_know_one_peer() -> None:
     assert network.service._notifier.gauges(network.now)["subscriptions.evicted"] == 0
 
 
-def test_many_revocations_while_many_agents_are_off_hinder_no_contact() -> None:
+def test_many_revocations_with_many_offline_agents_delay_no_contact() -> None:
     """An offline agent is owed one message, not one for each revocation."""
     live = range(1, 4)
     revoked_ones = range(100, 300)
@@ -713,7 +715,7 @@ def test_many_revocations_while_many_agents_are_off_hinder_no_contact() -> None:
     assert len(learnt) == MAX_REVOCATION_RECORDS, "the next ones come with its acknowledgement"
 
 
-def test_agents_that_are_off_keep_no_other_waiting_for_a_revocation(
+def test_offline_agents_do_not_delay_a_revocation_for_the_others(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(outbox, "MAX_PENDING", 50)
@@ -730,7 +732,7 @@ def test_agents_that_are_off_keep_no_other_waiting_for_a_revocation(
     assert not left
 
 
-def test_pushes_to_a_revoked_agent_end() -> None:
+def test_notifications_to_a_revoked_agent_stop() -> None:
     network = Network(*THREE)
     network.ask("a1", "10.66.2.1/32")
     revoked(network, "a2")
@@ -738,7 +740,7 @@ def test_pushes_to_a_revoked_agent_end() -> None:
 
 
 @pytest.mark.slow
-def test_a_revocation_reaches_thousands_without_one_long_turn() -> None:
+def test_a_revocation_reaches_thousands_of_agents_in_small_batches() -> None:
     rows = [row for n in range(10, 2010) for row in (enrolled(f"a{n}"), _host(n))]
     network = Network(*THREE, *rows)
     actions = revoked(network, "a2")
@@ -762,7 +764,7 @@ def test_a_renamed_peer_keeps_its_subscribers_and_its_subscriptions() -> None:
     assert len(told(network.change(newer), "a2")) == 1, "as an agent it continues too"
 
 
-def test_the_overlay_of_a_tenant_decides_what_goes_natively() -> None:
+def test_the_overlay_of_a_tenant_decides_which_addresses_are_forwarded_natively() -> None:
     other = Tenant(7, (prefix("172.16.0.0/12"),))
     network = Network(*THREE, enrolled("a7", "172.16.0.0/12", tenant=7), other)
     (inside,) = replies(network.ask("a7", "172.16.9.9/32", tenant=7))
@@ -774,13 +776,13 @@ def test_the_overlay_of_a_tenant_decides_what_goes_natively() -> None:
 # ------------------------------------------------------------------------------------ copies
 
 
-def test_a_revocation_in_a_new_copy_is_pushed_where_nobody_asked_for_anything() -> None:
+def test_a_revocation_in_a_snapshot_is_sent_to_agents_without_subscriptions() -> None:
     network = Network(*THREE)
     (push,) = told(network.copy(50, *THREE, revocation(1, "a2", "10.66.2.0/24")), "a1")
     assert revoked_ids(push) == [2]
 
 
-def test_a_new_copy_tells_those_who_hold_what_is_different_in_it() -> None:
+def test_a_snapshot_notifies_the_subscribers_of_the_mappings_that_differ() -> None:
     network = settled()
     network.service.on_replica_detached()
     network.service.on_replica_attached(network.now)

@@ -55,7 +55,7 @@ def acknowledge(network: Network, push: MapNotify, name: str = "a2") -> None:
     network.send(name, encode(MapNotifyAck(push.nonce, push.records)))
 
 
-def test_it_is_timed_from_the_answer_to_the_other_sides_acknowledgement() -> None:
+def test_latency_is_measured_from_the_reply_to_the_destinations_acknowledgement() -> None:
     network = Network(*THREE)
     actions = network.ask("a1", "10.66.2.1/32")
     network.now += 0.042
@@ -63,7 +63,7 @@ def test_it_is_timed_from_the_answer_to_the_other_sides_acknowledgement() -> Non
     assert measured(network) == (1, 0.042)
 
 
-def test_an_acknowledgement_as_agents_send_it_counts_as_well() -> None:
+def test_an_acknowledgement_in_the_format_of_real_agents_is_timed_too() -> None:
     network = Network(*THREE)
     push, _ = sent(network.ask("a1", "10.66.2.1/32"))
     network.now += 0.021
@@ -90,7 +90,7 @@ def test_a_refresh_is_timed_from_its_answer() -> None:
     assert measured(network) == (1, 0.01)
 
 
-def test_a_notification_that_is_repeated_is_timed_from_the_lookup() -> None:
+def test_a_retransmitted_notification_is_timed_from_the_lookup() -> None:
     network = Network(*THREE)
     ((_, push),) = notifies(network.ask("a1", "10.66.2.1/32"))
     start = network.now
@@ -99,7 +99,7 @@ def test_a_notification_that_is_repeated_is_timed_from_the_lookup() -> None:
     assert measured(network) == (1, round(network.now - 1.0 - start, 6))
 
 
-def test_who_asks_again_meanwhile_still_waits_since_the_first_lookup() -> None:
+def test_a_repeated_lookup_is_timed_from_the_first_lookup() -> None:
     network = Network(*THREE)
     ((_, first),) = notifies(network.ask("a1", "10.66.2.1/32"))
     network.now += 0.3
@@ -110,7 +110,7 @@ def test_who_asks_again_meanwhile_still_waits_since_the_first_lookup() -> None:
     assert measured(network) == (1, 0.4)
 
 
-def test_a_change_that_takes_the_place_of_the_peer_notification_is_waited_for() -> None:
+def test_a_change_that_replaces_a_peer_notification_is_timed_in_its_place() -> None:
     network = Network(*THREE)
     network.ask("a1", "10.66.2.1/32")
     network.now += 0.3
@@ -120,7 +120,7 @@ def test_a_change_that_takes_the_place_of_the_peer_notification_is_waited_for() 
     assert measured(network) == (1, 0.4)
 
 
-def test_one_that_is_never_acknowledged_counts_as_timed_out_and_not_as_a_time() -> None:
+def test_an_unacknowledged_notification_counts_as_a_timeout_without_a_latency_sample() -> None:
     network = Network(*THREE)
     ((_, push),) = notifies(network.ask("a1", "10.66.2.1/32"))
     network.tick(GIVEN_UP_S)
@@ -132,7 +132,7 @@ def test_one_that_is_never_acknowledged_counts_as_timed_out_and_not_as_a_time() 
     assert measured(network) == (0, 0.0), "nobody asked: it is a change"
 
 
-def test_a_change_that_is_never_acknowledged_is_not_counted_here() -> None:
+def test_an_unacknowledged_change_is_not_counted_as_a_timed_out_peer_notification() -> None:
     network = Network(*THREE)
     network.acknowledge(network.ask("a1", "10.66.2.1/32"))
     network.change(mapped("a2", "10.66.2.1/32", version=2, rloc="192.0.2.99"))
@@ -142,7 +142,7 @@ def test_a_change_that_is_never_acknowledged_is_not_counted_here() -> None:
     assert "peer_notification.timed_out" not in values
 
 
-def test_the_acknowledgement_of_somebody_else_does_not_end_it() -> None:
+def test_another_agents_acknowledgement_does_not_end_the_measurement() -> None:
     network = Network(*THREE)
     ((_, push),) = notifies(network.ask("a1", "10.66.2.1/32"))
     acknowledge(network, push, "a3")
@@ -151,7 +151,7 @@ def test_the_acknowledgement_of_somebody_else_does_not_end_it() -> None:
     assert measured(network)[0] == 1
 
 
-def test_a_peer_that_is_revoked_meanwhile_counts_as_neither() -> None:
+def test_a_peer_revoked_meanwhile_gives_no_latency_sample_and_no_timeout() -> None:
     network = Network(*THREE)
     ((_, push),) = notifies(network.ask("a1", "10.66.2.1/32"))
     network.change(enrolled("a2", revoked=True), revocation(1, "a2", "10.66.2.1/32"))
@@ -161,7 +161,7 @@ def test_a_peer_that_is_revoked_meanwhile_counts_as_neither() -> None:
     assert "peer_notification.timed_out" not in noted(network)
 
 
-def test_one_that_could_not_be_notified_is_neither() -> None:
+def test_a_rate_limited_notification_gives_no_latency_sample_and_no_timeout() -> None:
     limited = replace(SETTINGS, per_destination=(1.0, 1))
     network = Network(*THREE, settings=limited)
     network.acknowledge(network.ask("a1", "10.66.2.1/32"))
@@ -172,7 +172,7 @@ def test_one_that_could_not_be_notified_is_neither() -> None:
     assert measured(network)[0] == 1
 
 
-def test_the_agent_that_was_silent_for_longest_makes_room_and_is_not_timed(
+def test_the_outbox_of_the_longest_silent_agent_is_evicted_and_not_timed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(outbox, "MAX_PENDING", 5)

@@ -64,7 +64,7 @@ def settle(network: Network, *changes: Row) -> list[Action]:
     return everything
 
 
-def test_each_end_gets_what_the_other_may_open() -> None:
+def test_each_end_of_a_contact_gets_the_grants_of_the_other_end() -> None:
     actions = start(DATABASE).ask("a1", address("a2"))
     [reply] = replies(actions)
     assert [record.grants for record in reply.records] == ["tcp/5432,reply"]
@@ -98,7 +98,7 @@ def test_a_scan_yields_the_same_bytes_whether_denied_peers_exist_or_not() -> Non
     assert scan(start(rule("all", "*", "*", "*"), *denied)) != alone
 
 
-def test_one_who_asked_in_vain_does_not_hear_of_a_denied_peer_later() -> None:
+def test_an_agent_with_a_negative_answer_is_not_notified_of_a_denied_peer_later() -> None:
     network = start(DATABASE, peer("a3", "guest"), peer("a4", "db"))
     for name in ("a3", "a4"):
         network.ask("a1", address(name))
@@ -153,7 +153,7 @@ def test_a_change_of_tags_denies_both_ends() -> None:
     assert not any(record.locators for record in pushed(moved, "a1"))
 
 
-def test_removing_the_policy_lifts_the_grants() -> None:
+def test_removing_the_policy_lifts_all_restrictions() -> None:
     network = start(DATABASE)
     network.acknowledge(network.ask("a1", address("a2")))
     actions = settle(network, *map(tombstone, reversed(policy_rows(DATABASE))))
@@ -161,7 +161,7 @@ def test_removing_the_policy_lifts_the_grants() -> None:
 
 
 @pytest.mark.slow
-def test_an_agent_with_many_peers_hears_of_every_denial() -> None:
+def test_an_agent_with_many_peers_is_notified_of_every_denial() -> None:
     clients = [f"a{number}" for number in range(10, 10 + 8 * MAX_IN_FLIGHT)]
     network = start(DATABASE, *(row for name in clients for row in online(name, "web")))
     for name in clients:
@@ -171,8 +171,8 @@ def test_an_agent_with_many_peers_hears_of_every_denial() -> None:
     assert denied == {int(name[1:]) for name in clients}
 
 
-def test_a_peer_cannot_hide_a_narrowing_among_its_own_changes() -> None:
-    """Its new mapping renews the subscription of an agent that had asked for it in vain."""
+def test_a_peers_own_changes_cannot_suppress_the_notification_of_reduced_grants() -> None:
+    """Its new mapping renews the subscription of an agent that had got a negative answer."""
     spare = "10.66.7.1/32"
     wide = rule("database", "web", "db", "tcp/22", "tcp/5432")
     network = start(wide, peer("a1", "web", spare))

@@ -22,9 +22,9 @@ from support.fakes.responder import map_register
 from support.waiting import TIMEOUT_S
 from wgmap.lisp.codec import decode, encode
 from wgmap.lisp.messages import MapNotify, MapNotifyAck, MapReply
-from wgmap_cluster import watchdog
 from wgmap_cluster.responder import runner
 from wgmap_cluster.responder.actions import Action
+from wgmap_cluster.runtime import watchdog
 from wgmap_cluster.state.commands import Register
 from wgmap_cluster.state.rows import Peer, Registration
 from wgmap_cluster.stream.messages import (
@@ -87,15 +87,15 @@ class Agent:
 class Rig:
     """The process, its UDP socket and the replica's end of its link."""
 
-    def __init__(self, folder: Path, came: asyncio.Queue[Responder]) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, came: asyncio.Queue[Responder]) -> None:
+        self.directory = directory
         self._came = came
         self.udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         self.udp.bind(("127.0.0.10", 0))
         self.ready, self._ready_write = os.pipe()
-        self.config = folder / "server.toml"
+        self.config = directory / "server.toml"
         self.config.write_text(
-            f'[server]\nname = "ms1"\nstate_dir = "{folder}"\n'
+            f'[server]\nname = "ms1"\nstate_dir = "{directory}"\n'
             '[control]\ninsecure_listen = "127.0.0.10:4342"\n'
         )
         self.process = self.start()
@@ -152,7 +152,9 @@ async def _until_ready(rig: Rig) -> None:
             pass
 
 
-async def test_it_answers_pushes_registers_and_survives_its_replica(rig: Rig) -> None:
+async def test_the_responder_answers_notifies_registers_and_survives_the_death_of_its_replica(
+    rig: Rig,
+) -> None:
     assert await rig.attached() == Attach(0, b"")
     assert rig.link
     first = rig.agent("127.0.0.11")
@@ -249,7 +251,7 @@ async def test_an_error_with_one_datagram_leaves_the_next_ones_to_be_served(
     assert served == [b"0", b"00"]
 
 
-async def test_buffered_changes_leave_turns_for_lookups(
+async def test_buffered_changes_do_not_starve_lookups(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock = count(0.0, runner.SLICE_S / 4)
@@ -273,7 +275,7 @@ async def test_buffered_changes_leave_turns_for_lookups(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-async def test_a_signal_ends_it_cleanly(rig: Rig, number: int) -> None:
+async def test_a_signal_stops_the_responder_cleanly(rig: Rig, number: int) -> None:
     await rig.attached()
     rig.process.send_signal(number)
     loop = asyncio.get_running_loop()
@@ -282,7 +284,9 @@ async def test_a_signal_ends_it_cleanly(rig: Rig, number: int) -> None:
 
 
 @pytest.mark.slow
-def test_a_wrong_configuration_or_socket_is_one_line_and_an_exit_code(tmp_path: Path) -> None:
+def test_a_wrong_configuration_or_socket_gives_a_one_line_error_and_an_exit_code(
+    tmp_path: Path,
+) -> None:
     config = tmp_path / "server.toml"
     config.write_text("[server]\nnam = 1\n")
     ended = _run(config)

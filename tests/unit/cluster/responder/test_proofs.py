@@ -120,7 +120,7 @@ def dual_stack_host(number: int, tenant: int) -> list[Row]:
     return [peer, Proof(number, proof), *(replace(row, locators=locators) for row in mappings)]
 
 
-def test_a_signed_peer_with_one_address_in_each_family_has_the_price_of_one_packet() -> None:
+def test_the_records_of_a_signed_dual_stack_peer_fit_one_packet() -> None:
     settings = dataclasses.replace(tables.SETTINGS, relay=PublicKey(key("relay")))
     network = Network(Tenant(7), *dual_stack_host(1, 7), *dual_stack_host(2, 7), settings=settings)
     actions = network.ask("a1", "10.66.0.2", tenant=7)

@@ -46,7 +46,7 @@ mappings = st.builds(
 
 
 @given(mappings, st.just((0, "")) | st.tuples(st.integers(1, 2**63), peer_names))
-def test_a_record_is_written_as_the_codec_writes_it(
+def test_a_record_is_encoded_exactly_as_by_the_codec(
     mapping: Mapping, peer: tuple[int, str]
 ) -> None:
     peer_id, name = peer
@@ -55,7 +55,7 @@ def test_a_record_is_written_as_the_codec_writes_it(
 
 
 @given(mappings)
-def test_what_is_read_of_a_record_is_what_was_written(mapping: Mapping) -> None:
+def test_an_encoded_record_decodes_to_the_same_mapping(mapping: Mapping) -> None:
     read = read_record(Reader(encode_mapping(mapping)))
     assert (read.eid.instance, prefix_to_bytes(read.eid.prefix)) == mapping.key
     assert {at.key or b"" for at in read.locators} == {mapping.data_key}
@@ -65,7 +65,7 @@ def test_what_is_read_of_a_record_is_what_was_written(mapping: Mapping) -> None:
 
 @pytest.mark.slow
 @given(st.lists(mappings, max_size=4))
-def test_the_bit_of_authority_is_taken_away_and_nothing_else(several: list[Mapping]) -> None:
+def test_a_non_authoritative_answer_clears_only_the_a_bit(several: list[Mapping]) -> None:
     records = [replace(record(entry), authoritative=False) for entry in several]
     assert join_records(map(encode_mapping, several), authoritative=False) == b"".join(
         map(encode_record, records)

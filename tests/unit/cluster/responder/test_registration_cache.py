@@ -112,7 +112,9 @@ steps = st.one_of(
 @example([True, SetTenant(0, ORIGIN, early_packets=False)])
 @settings(max_examples=150, deadline=None)
 @given(st.lists(steps, max_size=12))
-def test_both_say_and_count_the_same(plan: list[Command | bytes | bool | str]) -> None:
+def test_cached_and_parsed_registrations_give_the_same_answers_and_counters(
+    plan: list[Command | bytes | bool | str],
+) -> None:
     pair = Pair()
     pair.both[0].send(with_proofs(REGISTERS[0], pair.both[0].prove()))
     for step in [*plan, True]:
@@ -122,7 +124,7 @@ def test_both_say_and_count_the_same(plan: list[Command | bytes | bool | str]) -
         pair.same(register)
 
 
-def test_what_is_known_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_registration_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(registrations, "CACHE_ENTRY_BYTES", registrations.MAX_CACHED_BYTES // 2)
     server = Registering()
     for number in range(1, 5):

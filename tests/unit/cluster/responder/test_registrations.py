@@ -74,7 +74,7 @@ def prefixes(notify: MapNotify) -> list[str]:
     return [str(record.eid.prefix) for record in notify.records]
 
 
-def test_a_registration_is_acknowledged_with_what_was_accepted(server: Registering) -> None:
+def test_a_registration_is_acknowledged_with_the_accepted_records(server: Registering) -> None:
     notify = server.register(register(7, "10.66.1.0/24", "fd66::1/128"))
     assert notify.nonce == 7
     assert prefixes(notify) == ["10.66.1.0/24", "fd66::1/128"]
@@ -83,14 +83,14 @@ def test_a_registration_is_acknowledged_with_what_was_accepted(server: Registeri
     assert (locator.address, locator.port, locator.key) == (OUTER, 51820, control_key(99))
 
 
-def test_the_acknowledgement_says_whether_packets_may_travel_early(server: Registering) -> None:
+def test_the_acknowledgement_says_whether_early_packets_are_allowed(server: Registering) -> None:
     for early in (True, False, True):
         server.apply(SetTenant(0, ORIGIN, early_packets=early))
         notify = server.register(register(7, "10.66.1.0/24"))
         assert [record.early for record in notify.records] == [early]
 
 
-def test_it_is_acknowledged_only_after_commit(server: Registering) -> None:
+def test_a_registration_is_acknowledged_only_after_its_commit(server: Registering) -> None:
     server.held = []
     assert server.send(register(1, "10.66.1.0/24")) == []
     (asked,) = server.held
@@ -98,7 +98,7 @@ def test_it_is_acknowledged_only_after_commit(server: Registering) -> None:
     assert answer.destination == A1
 
 
-def test_what_is_not_committed_is_not_acknowledged(server: Registering) -> None:
+def test_an_uncommitted_registration_is_not_acknowledged(server: Registering) -> None:
     server.held = []
     for nonce in (1, 2):
         assert server.send(register(nonce, "10.66.1.0/24")) == []
@@ -113,7 +113,9 @@ def test_what_is_not_committed_is_not_acknowledged(server: Registering) -> None:
     assert len(server.held) == 4
 
 
-def test_what_a_lost_replica_had_is_forgotten(server: Registering) -> None:
+def test_registrations_in_flight_are_dropped_when_the_replica_disconnects(
+    server: Registering,
+) -> None:
     server.held = []
     server.send(register(1, "10.66.1.0/24"))
     server.service.on_replica_detached()
@@ -136,7 +138,9 @@ def test_only_an_ephemeral_host_has_an_early_renewal_recorded(
     assert seen(server) == (HALF_TTL_S - 1 if ephemeral else 0.0)
 
 
-def test_an_unchanged_registration_is_no_log_entry_and_counts_as_seen(server: Registering) -> None:
+def test_an_unchanged_registration_needs_no_log_entry_and_counts_as_a_renewal(
+    server: Registering,
+) -> None:
     datagram = register(5, "10.66.1.0/24")
     first = server.register(datagram)
     server.apply(Expire(HALF_TTL_S))
@@ -158,7 +162,7 @@ def seen(server: Registering) -> float:
     return row.seen
 
 
-def test_who_was_seen_is_reported_to_the_log_even_if_it_takes_two_tries(
+def test_a_renewal_is_proposed_again_until_the_log_commits_it(
     server: Registering,
 ) -> None:
     server.register(register(5, "10.66.1.0/24"))
@@ -181,7 +185,9 @@ def test_who_was_seen_is_reported_to_the_log_even_if_it_takes_two_tries(
     assert seen(server) == HALF_TTL_S
 
 
-def test_an_older_nonce_is_answered_with_what_is_stored(server: Registering) -> None:
+def test_a_registration_with_an_older_nonce_is_answered_with_the_stored_mappings(
+    server: Registering,
+) -> None:
     server.register(register(50, "10.66.1.0/24"))
     for datagram in (register(3, "fd66::1/128"), register(50, "fd66::1/128")):
         notify = server.register(datagram)
@@ -192,7 +198,7 @@ def test_an_older_nonce_is_answered_with_what_is_stored(server: Registering) -> 
     assert mappings(server) == ["fd66::1/128"]
 
 
-def test_a_clone_is_reported_to_the_replica(server: Registering) -> None:
+def test_a_cloned_agent_is_reported_to_the_replica(server: Registering) -> None:
     server.register(register(9, "10.66.1.0/24"))
     assert server.cloned == []
     message = decode(register(9, "10.66.1.0/24"))
@@ -201,7 +207,7 @@ def test_a_clone_is_reported_to_the_replica(server: Registering) -> None:
     assert server.cloned == [Cloned(1, OUTER.packed)]
 
 
-def test_nobody_fills_the_audit_trail_with_clones(server: Registering) -> None:
+def test_one_peer_cannot_flood_the_audit_trail_with_clone_reports(server: Registering) -> None:
     """The replica records every clone that it hears of until the first record is committed."""
     server.register(register(9, "10.66.1.0/24"))
     message = decode(register(9, "10.66.1.0/24"))
@@ -214,7 +220,7 @@ def test_nobody_fills_the_audit_trail_with_clones(server: Registering) -> None:
     assert len(server.cloned) == 3
 
 
-def test_an_expired_mapping_comes_back_with_the_same_bytes(server: Registering) -> None:
+def test_an_expired_mapping_is_restored_by_an_identical_registration(server: Registering) -> None:
     datagram = register(5, "10.66.1.0/24", ttl=1)
     server.register(datagram)
     server.apply(Expire(1000.0, (1,)))
@@ -230,7 +236,7 @@ def test_a_withdrawal_is_acknowledged_with_ttl_zero(server: Registering) -> None
     assert mappings(server) == []
 
 
-def test_a_flood_of_one_peer_is_coalesced(server: Registering) -> None:
+def test_a_flood_of_registrations_from_one_peer_is_coalesced(server: Registering) -> None:
     server.held = []
     for nonce in (1, 1, 2, 3, 9, 8):
         assert server.send(register(nonce, "10.66.1.0/24")) == []
@@ -278,7 +284,7 @@ IN_OTHER_TENANT = encode(
         (encode(MapRegister(1, ())), A1, "limit"),
     ],
 )
-def test_refused_counted_and_not_answered(
+def test_a_refused_registration_is_counted_and_not_answered(
     server: Registering, datagram: bytes, source: Source, counter: str
 ) -> None:
     server.apply(enrol("a2", 2, "10.66.2.0/25"))
@@ -287,8 +293,8 @@ def test_refused_counted_and_not_answered(
     assert not server.proposed
 
 
-def test_nobody_registers_the_data_key_of_another(server: Registering) -> None:
-    """Agents would send to the thief's endpoint, and drop the owner when the thief is revoked."""
+def test_a_peer_cannot_register_the_data_key_of_another_peer(server: Registering) -> None:
+    """Agents would send to the attacker, and drop the owner when the attacker is revoked."""
     server.apply(enrol("a2", 2, "10.66.2.0/24"))
     server.register(map_register(1, "10.66.1.0/24", at="192.0.2.11", data=42))
     assert server.send(map_register(1, "10.66.2.0/24", at="192.0.2.11", data=42), agent(2)) == []
@@ -305,7 +311,9 @@ def test_a_revocation_between_proposal_and_commit_wins(server: Registering) -> N
     assert server.counted("rejected.unknown_source") == 1
 
 
-def test_locators_elsewhere_are_dropped_unless_enrolled(server: Registering) -> None:
+def test_unproven_locators_are_dropped_unless_the_operator_allowed_them(
+    server: Registering,
+) -> None:
     notify = server.register(with_locators(OWN, VICTIM))
     assert [locator.address for locator in notify.records[0].locators] == [OUTER]
     assert server.counted("registration.endpoints_rejected") == 1
@@ -316,7 +324,7 @@ def test_locators_elsewhere_are_dropped_unless_enrolled(server: Registering) -> 
 
 
 @pytest.mark.parametrize("inside", ["8.8.8.8", "127.0.0.1", "10.66.0.9", "fd66::9", "100.65.0.9"])
-def test_others_learn_a_private_address_only_if_it_can_be_one(
+def test_an_address_behind_a_nat_is_disclosed_only_if_private_and_outside_the_overlay(
     server: Registering, inside: str
 ) -> None:
     """It must be neither public nor in the overlay, which would route the tunnel into itself."""
@@ -327,7 +335,7 @@ def test_others_learn_a_private_address_only_if_it_can_be_one(
     assert str(stored.private_address) == expected
 
 
-def test_an_agent_is_registered_without_a_locator_that_counts(
+def test_an_agent_is_registered_even_without_an_accepted_locator(
     server: Registering,
 ) -> None:
     """Its probes may get no answer; a relay reaches it."""
@@ -353,7 +361,7 @@ def accepted(server: Registering, nonce: int, at: Endpoint, *proofs: Proof) -> l
     return [Endpoint(locator.address, locator.port) for locator in notify.records[0].locators]
 
 
-def test_an_endpoint_counts_only_with_its_own_fresh_cookie() -> None:
+def test_an_endpoint_is_accepted_only_with_its_own_fresh_cookie() -> None:
     server = strict_server()
     third = Endpoint(VICTIM.address, HOME.port)
     expired = server.prove(third)
@@ -375,7 +383,7 @@ def test_an_endpoint_counts_only_with_its_own_fresh_cookie() -> None:
     assert accepted(server, 20, third, *false_proofs, valid) == [third]
 
 
-def test_a_stored_endpoint_needs_no_cookie_at_any_server_until_it_is_left() -> None:
+def test_a_stored_endpoint_needs_no_cookie_at_any_server_while_it_stays_registered() -> None:
     server = strict_server()
     assert accepted(server, 1, HOME, server.prove()) == [HOME]
     other = Registering(server.driver)
@@ -398,7 +406,9 @@ def test_an_endpoint_that_was_only_allowed_does_not_outlive_the_permission(
 # Plain LISP clients.
 
 
-def test_a_plain_client_proves_itself_and_is_answered_in_kind(server: Registering) -> None:
+def test_a_plain_lisp_client_signs_its_registration_and_gets_a_signed_answer(
+    server: Registering,
+) -> None:
     address = ipaddress.ip_address(PLAIN[0]).packed
     oor = NewPeer(
         "oor",
@@ -430,7 +440,9 @@ def test_a_plain_client_proves_itself_and_is_answered_in_kind(server: Registerin
     assert [type(asked.command) for asked in server.proposed] == [Register]
 
 
-def test_what_another_server_took_is_known_here(server: Registering) -> None:
+def test_a_registration_committed_through_another_server_is_not_proposed_again(
+    server: Registering,
+) -> None:
     server.apply(registers(1, 8, "10.66.1.0/24", at=str(OUTER)))
     notify = server.register(register(8, "10.66.1.0/24"))
     assert notify.nonce == 8

@@ -36,7 +36,7 @@ def last_locator(message: MapReply | MapNotify) -> Locator:
     return message.records[0].locators[-1]
 
 
-def test_both_ends_learn_where_the_server_relays_to_a_host_behind_a_nat() -> None:
+def test_both_ends_of_a_contact_learn_the_relay_locator_of_a_host_behind_a_nat() -> None:
     rows = (
         enrolled("a1"),
         enrolled("a2"),
@@ -71,13 +71,13 @@ def test_the_relay_is_the_last_resort_of_a_host_without_a_nat() -> None:
     assert (relay.port, relay.priority, relay.weight) == (51820, 254, 0)
 
 
-def test_a_server_that_does_not_relay_names_no_address() -> None:
+def test_a_server_that_does_not_relay_adds_no_relay_locator() -> None:
     network = Network(enrolled("a1"), enrolled("a2"), hidden("a2", "10.66.2.1/32"))
     [reply] = replies(network.ask("a1", "10.66.2.1/32"))
     assert str(last_locator(reply).private_address) == "192.168.1.2"
 
 
-def test_a_host_that_registers_its_control_address_is_relayed_to_at_that_port() -> None:
+def test_a_registered_control_address_sets_the_port_of_the_relay_locator() -> None:
     mapping = mapped("a2", "10.66.2.1/32")
     wish = replace(mapping.locators[0], address=packed(control("a2")), port=4500, priority=255)
     mapping = replace(mapping, locators=(*mapping.locators, wish))

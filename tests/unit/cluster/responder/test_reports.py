@@ -21,8 +21,8 @@ from support.fakes.responder import map_register
 from wgmap.lisp import codec
 from wgmap.lisp.messages import MapRegister
 from wgmap.lisp.sync_token import NOTHING_HELD, OF_REGISTRATION, UNKNOWN, SyncToken
-from wgmap.protocol.following import MESSAGE, Answer, Notice, Report, decode_to_agent, encode
-from wgmap_cluster.agent_config import assignment
+from wgmap.protocol.assignments import MESSAGE, Answer, Notice, Report, decode_to_agent, encode
+from wgmap_cluster.peer_config.agent_config import assignment
 from wgmap_cluster.responder.actions import Action
 from wgmap_cluster.responder.notifier import BROADCAST_RATE
 from wgmap_cluster.state import peers
@@ -48,13 +48,13 @@ def commit(network: Network) -> int:
     for proposal in proposals:
         assert isinstance(proposal.command, RecordReports)
         network.change(
-            *peers.record_reports(network.service.follower.tables, proposal.command).rows
+            *peers.record_reports(network.service.consumer.tables, proposal.command).rows
         )
     return len(proposals)
 
 
 def up_to_date(network: Network, peer: Peer) -> Peer:
-    digest = assignment(peer, network.service.follower.tables).digest()
+    digest = assignment(peer, network.service.consumer.tables).digest()
     return replace(peer, report=HostReport("1.0", (), digest, ""))
 
 
@@ -68,10 +68,10 @@ def test_only_a_new_report_about_the_current_settings_is_written() -> None:
     assert commit(network) == 1
     assert ask(network, first.assignment.digest()).is_recorded
     assert commit(network) == 0
-    assert network.service.follower.tables.peers[1].revision == 1
+    assert network.service.consumer.tables.peers[1].revision == 1
 
 
-def test_a_server_without_a_lease_assigns_nothing() -> None:
+def test_a_server_without_a_lease_sends_no_assignment() -> None:
     network = Network(enrolled("a1"))
     network.lease(0.0)
     assert network.send("a1", encode(Report(7, "1.0"))) == []
@@ -93,7 +93,7 @@ def test_a_hostile_report_is_dropped(report: Report) -> None:
     assert network.service.counters["rejected.malformed"] == 1
 
 
-def test_an_agent_is_asked_until_it_has_reported_a_change() -> None:
+def test_a_notice_is_retransmitted_until_the_agent_reports_its_new_assignment() -> None:
     network = Network(enrolled("a1"), enrolled("a2"))
     peer = up_to_date(network, enrolled("a1"))
     assert messages(network.change(peer)) == []
@@ -105,7 +105,7 @@ def test_an_agent_is_asked_until_it_has_reported_a_change() -> None:
     assert messages(network.tick(100.0)) == []
 
 
-def test_a_refused_registration_makes_up_for_lost_notices() -> None:
+def test_even_a_refused_registration_triggers_a_lost_notice_again() -> None:
     network = Network(replace(enrolled("a1"), report=HostReport("1.0", (), b"outdated", "")))
     assert messages(network.send("a1", b"\x30")) == [(control("a1"), Notice())]
 
@@ -121,7 +121,9 @@ def test_an_agent_whose_key_was_enrolled_again_is_asked_to_report() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("changed", [Tenant(1, domain="acme"), Tenant(1, name="acme")])
-def test_a_change_of_a_tenant_is_paced_and_stays_in_it(changed: Tenant) -> None:
+def test_notices_of_a_tenants_new_settings_are_paced_and_stay_in_the_tenant(
+    changed: Tenant,
+) -> None:
     rate, burst = BROADCAST_RATE
     count = burst + int(rate)
     network = Network(Tenant(1), Tenant(2))
@@ -133,7 +135,7 @@ def test_a_change_of_a_tenant_is_paced_and_stays_in_it(changed: Tenant) -> None:
     assert asked == {control(row.name) for row in rows}
 
 
-def test_a_suspended_agent_learns_that_and_nothing_else() -> None:
+def test_a_suspended_agent_learns_only_of_its_suspension() -> None:
     network = Network(enrolled("a1"), enrolled("a2"), mapped("a2", "10.66.2.0/24"))
     network.change(up_to_date(network, replace(enrolled("a1"), suspended=True)))
     assert ask(network).assignment.suspended
@@ -142,7 +144,7 @@ def test_a_suspended_agent_learns_that_and_nothing_else() -> None:
     assert messages(actions) == [(control("a1"), Notice(is_outdated=False))]
 
 
-def test_a_moved_agent_hears_nothing_more_of_its_former_tenant() -> None:
+def test_a_moved_agent_gets_no_more_notifications_from_its_former_tenant() -> None:
     network = Network(Tenant(1), enrolled("a1"), enrolled("a2"), mapped("a2", "10.66.2.0/24"))
     network.ask("a1", "10.66.2.1/32", "10.66.3.1/32", nonce=NONCE & 0xFF)
     assert sent(network.change(mapped("a2", "10.66.2.0/24", version=2))), "it is not acknowledged"

@@ -75,14 +75,14 @@ def test_an_answer_carries_every_prefix_of_the_peer_with_key_and_endpoint() -> N
     assert sent(actions)[-1].destination == (control("a1"), 4342)
 
 
-def test_a_source_that_is_not_enrolled_or_is_revoked_gets_nothing() -> None:
+def test_an_unknown_or_revoked_source_gets_no_answer() -> None:
     network = Network(*TWO, enrolled("a3", revoked=True))
     assert network.ask("a3", "10.66.2.1/32") == []
     assert network.ask("a9", "10.66.2.1/32") == []
     assert network.service.counters["rejected.unknown_source"] == 2
 
 
-def test_the_tenant_of_a_request_must_be_the_peers() -> None:
+def test_a_request_must_name_the_tenant_of_its_sender() -> None:
     network = Network(*TWO, enrolled("a4", tenant=7), mapped("a4", "10.66.2.1/32", tenant=7))
     assert network.ask("a1", "10.66.2.1/32", tenant=7) == []
     assert network.service.counters["rejected.foreign_tenant"] == 1
@@ -102,7 +102,7 @@ def test_answers_are_authoritative_only_within_the_lease() -> None:
     assert only_reply(network.ask("a1", "10.66.2.1/32")).records[0].authoritative
 
 
-def test_an_unknown_eid_in_the_overlay_is_to_be_asked_for_again() -> None:
+def test_an_unknown_eid_in_the_overlay_gets_a_negative_answer_that_asks_for_a_new_lookup() -> None:
     network = Network(*TWO)
     (record,) = only_reply(network.ask("a1", "10.66.3.1/32")).records
     assert (record.action, record.ttl_minutes, record.locators) == (Action.SEND_MAP_REQUEST, 1, ())
@@ -117,7 +117,7 @@ def test_without_a_neighbour_the_negative_answer_is_as_wide_as_the_overlay() -> 
     assert record.eid.prefix == net("10.66.0.0/16")
 
 
-def test_outside_the_overlay_packets_go_natively_but_never_inside_it() -> None:
+def test_only_addresses_outside_the_overlay_are_answered_with_natively_forward() -> None:
     network = Network(*TWO)
     (record,) = only_reply(network.ask("a1", "10.67.0.1/32")).records
     assert record.action is Action.NATIVELY_FORWARD
@@ -134,7 +134,7 @@ def test_without_a_configured_overlay_nothing_is_forwarded_natively() -> None:
     assert record.action is Action.SEND_MAP_REQUEST
 
 
-def test_several_records_are_each_answered_by_a_message() -> None:
+def test_each_eid_of_a_request_gets_its_own_reply() -> None:
     network = Network(*TWO)
     answers = replies(network.ask("a1", "10.66.2.1/32", "10.66.9.9/32"))
     assert list(map(prefixes, answers)) == [{"10.66.2.1/32", "fd66::2/128"}, {"10.66.8.0/21"}]
@@ -181,7 +181,7 @@ def test_malformed_vectors_get_no_answer_and_are_counted(bad: dict[str, str]) ->
 
 
 @pytest.mark.parametrize("good", VECTORS["good"], ids=lambda good: good["name"])
-def test_good_vectors_are_served_or_refused_for_a_reason(good: dict[str, str]) -> None:
+def test_valid_test_vectors_are_served_or_refused_with_a_reason(good: dict[str, str]) -> None:
     network = Network(enrolled("a1"), enrolled("a2"), mapped("a2", "10.0.0.2/32"))
     actions = network.send("a1", bytes.fromhex(good["hex"]))
     requests = {"01-map-request-v4", "03-map-request-subscribe", "04-ecm-map-request"}
@@ -197,7 +197,7 @@ def test_good_vectors_are_served_or_refused_for_a_reason(good: dict[str, str]) -
         assert reasons & {name for name, count in network.service.counters.items() if count}
 
 
-def test_any_bytes_from_an_agent_are_survived() -> None:
+def test_arbitrary_bytes_from_an_agent_raise_no_exception() -> None:
     network = Network(*TWO)
     rng = random.Random(5)
     good = [bytes.fromhex(vector["hex"]) for vector in VECTORS["good"]]
@@ -211,7 +211,7 @@ def test_any_bytes_from_an_agent_are_survived() -> None:
     assert replies(network.ask("a1", "10.66.2.1/32"))
 
 
-def test_a_peer_that_asks_too_often_is_limited_and_others_are_not() -> None:
+def test_lookups_are_rate_limited_per_peer() -> None:
     network = Network(*TWO)
     assert SETTINGS.requests
     lookup = request("10.66.2.1/32", nonce=1)
@@ -226,7 +226,7 @@ def test_a_peer_that_asks_too_often_is_limited_and_others_are_not() -> None:
 # ------------------------------------------------------------------------------- overlapping
 
 
-def test_a_foreign_mapping_inside_is_left_out_of_the_answer() -> None:
+def test_another_peers_more_specific_mapping_is_cut_out_of_the_answer() -> None:
     network = Network(*TWO, enrolled("a3", "10.66.1.128/25"), mapped("a3", "10.66.1.128/25"))
     reply = only_reply(network.ask("a2", "10.66.1.1/32"))
     assert prefixes(reply) == {"10.66.1.0/25"}
@@ -241,7 +241,7 @@ def test_a_prefix_that_is_enrolled_for_another_peer_is_left_out_also_without_a_m
     assert (record.eid.prefix, record.locators) == (net("10.66.1.192/26"), ())
 
 
-def test_a_peers_own_mapping_inside_is_no_hole() -> None:
+def test_a_peers_own_more_specific_mapping_is_not_a_hole() -> None:
     network = Network(*TWO, mapped("a1", "10.66.1.128/25"))
     reply = only_reply(network.ask("a2", "10.66.1.1/32"))
     assert prefixes(reply) == {"10.66.1.0/24", "10.66.1.128/25"}
@@ -257,7 +257,7 @@ def test_the_records_of_a_peer_hold_none_of_anothers_addresses_and_all_of_its_ow
     assert sum(n.num_addresses for n in nets) == 255
 
 
-def test_with_too_many_holes_the_largest_parts_and_the_one_asked_for_are_answered() -> None:
+def test_with_too_many_holes_the_largest_subprefixes_and_the_requested_one_are_answered() -> None:
     hosts = [f"10.66.1.{n}/32" for n in range(2, 250, 4)]
     network = Network(*TWO, enrolled("a3", *hosts))
     for asked, part in (("10.66.1.247", "10.66.1.247/32"), ("10.66.1.252", "10.66.1.248/29")):
@@ -269,7 +269,7 @@ def test_with_too_many_holes_the_largest_parts_and_the_one_asked_for_are_answere
         assert not any(net(host).overlaps(at) for host in hosts for at in parts)
 
 
-def test_many_pieces_with_many_endpoints_fit_a_datagram() -> None:
+def test_many_subprefixes_with_many_endpoints_fit_a_datagram() -> None:
     wide = mapped("a2", "10.66.128.0/17"), mapped("a2", "fd66::1:0/112")
     at = [replace(wide[0].locators[0], address=packed(f"2001:db8::{n}")) for n in range(1, 9)]
     holes = [f"10.66.{n}.77/32" for n in (128, 153, 178, 203, 228)]
@@ -285,7 +285,7 @@ def test_many_pieces_with_many_endpoints_fit_a_datagram() -> None:
     assert len(encode(MapReply(1, tuple(records)))) < 28_000
 
 
-def test_a_hole_that_closes_makes_the_answer_whole_again() -> None:
+def test_removing_a_hole_restores_the_whole_prefix_in_the_answer() -> None:
     network = Network(*TWO, enrolled("a3", "10.66.1.128/25"))
     assert prefixes(only_reply(network.ask("a2", "10.66.1.1/32"))) == {"10.66.1.0/25"}
     network.change(enrolled("a3"))
@@ -305,7 +305,7 @@ def test_a_plain_client_gets_plain_locators_one_record_a_message() -> None:
     assert str(answers[0].records[0].locators[0].address) == "192.0.2.2"
 
 
-def test_who_registered_without_a_key_is_plain_whatever_it_was_enrolled_as() -> None:
+def test_a_peer_that_registered_without_a_data_key_is_treated_as_a_plain_lisp_client() -> None:
     network = Network(*TWO, enrolled("a5"), mapped("a5", "10.66.5.0/24", plain=True))
     (reply,) = replies(network.ask("a5", "10.66.2.1/32"))
     assert reply.records[0].locators[0].form is LocatorForm.PLAIN
@@ -340,8 +340,8 @@ def test_a_servers_address_is_answered_with_that_server_alone() -> None:
 
 
 @pytest.mark.parametrize("eid", ["fd77:676d:6170::/64", "fd77:676d:6170::9/128"])
-def test_where_nobody_knows_the_servers_the_control_prefix_is_denied_whole(eid: str) -> None:
-    """The set of servers is asked for by the prefix itself, as agents do."""
+def test_without_a_server_list_the_control_prefix_gets_one_negative_record(eid: str) -> None:
+    """The list of servers is looked up by the control prefix itself, as agents do."""
     network = Network(*TWO)
     (record,) = only_reply(network.ask("a1", eid)).records
     assert record.eid.prefix == net("fd77:676d:6170::/64")
@@ -353,7 +353,7 @@ def test_where_nobody_knows_the_servers_the_control_prefix_is_denied_whole(eid: 
 # --------------------------------------------------------------------------------- registers
 
 
-def test_who_registers_too_often_is_limited() -> None:
+def test_registrations_are_rate_limited_per_peer() -> None:
     network = Network(*TWO)
     data = bytes.fromhex(next(v["hex"] for v in VECTORS["good"] if v["name"] == "10-map-register"))
     for _ in range(2000):
@@ -367,13 +367,13 @@ def test_who_registers_too_often_is_limited() -> None:
     assert counters["registration.received"] == taken + 1
 
 
-def test_an_empty_responder_answers_nobody() -> None:
+def test_a_responder_with_empty_tables_answers_no_request() -> None:
     service = Service(SETTINGS, random.Random(1), None)
     assert give(service, request("10.66.2.1/32"), (control("a1"), 4342), 1.0) == []
     assert service.counters["rejected.unknown_source"] == 1
 
 
-def test_what_is_answered_leaves_nothing_behind() -> None:
+def test_answering_lookups_leaks_no_memory() -> None:
     """A responder runs for months, so a thousand more answers must not increase its memory."""
     network = Network(*TWO)
 
@@ -392,7 +392,7 @@ def test_what_is_answered_leaves_nothing_behind() -> None:
         tracemalloc.stop()
 
 
-def test_a_lookup_is_answered_at_any_time() -> None:
+def test_lookups_are_still_answered_authoritatively_over_ten_minutes_of_timer_ticks() -> None:
     """A crash would be hard to notice from outside, because the next responder starts at once."""
     network = Network(*TWO)
     for _ in range(600):

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from support.builders.tables import CLUSTER, Network, enrolled, mapped, notifies, revocation
-from wgmap_cluster.responder.follower import CHUNK_SIZE, Follower
+from wgmap_cluster.responder.stream_consumer import CHUNK_SIZE, StreamConsumer
 from wgmap_cluster.responder.tables import Tables
 from wgmap_cluster.state.rows import Peer, Row
 from wgmap_cluster.stream.messages import Frame
@@ -55,7 +55,7 @@ def network(version: int) -> tuple[Row, ...]:
     return (*(watched(enrolled(name(number))) for number in range(1, COUNT + 1)), *hosts)
 
 
-def test_a_copy_takes_the_place_of_the_former_tables_which_go() -> None:
+def test_a_snapshot_replaces_the_former_tables_which_are_freed() -> None:
     there = Network()
     before = peers()
     for index in range(2, 6):
@@ -65,7 +65,7 @@ def test_a_copy_takes_the_place_of_the_former_tables_which_go() -> None:
     assert not there.service.counters["rejected.unknown_source"]
 
 
-def test_a_copy_that_is_broken_off_or_begun_again_goes_as_well() -> None:
+def test_an_aborted_or_restarted_snapshot_is_freed() -> None:
     there = Network(*network(1))
     before = peers()
     there.service.on_replica_message(Frame(8, (CLUSTER, *network(8)), begins=True), there.now)
@@ -77,7 +77,7 @@ def test_a_copy_that_is_broken_off_or_begun_again_goes_as_well() -> None:
     assert peers() == before
 
 
-def test_who_was_notified_of_the_former_tables_is_notified_of_what_is_new_piece_by_piece() -> None:
+def test_subscribers_are_notified_of_the_differences_in_a_snapshot_chunk_by_chunk() -> None:
     there = Network(*network(1))
     for number in range(1, COUNT):
         there.ask(name(COUNT), host(number))
@@ -109,7 +109,7 @@ def test_a_revocation_that_came_with_new_tables_is_notified_once() -> None:
         pushed = there.tick(0.04)  # shorter than the retransmission interval
     assert len(told) == len(set(told)) == COUNT - 1, "of all that registered"
     there.tick(1.0)
-    assert not there.service.follower.has_retired
+    assert not there.service.consumer.has_retired
 
 
 def tables() -> Tables:
@@ -119,7 +119,7 @@ def tables() -> Tables:
     return filled
 
 
-def test_nothing_is_left_that_would_go_at_once() -> None:
+def test_freeing_rows_in_chunks_empties_every_index() -> None:
     former = tables()
     while former.free_rows(CHUNK_SIZE):
         pass
@@ -129,15 +129,15 @@ def test_nothing_is_left_that_would_go_at_once() -> None:
 
 def steps(count: int) -> int:
     """Return the number of steps needed to release this many tables."""
-    follower = Follower(relay=None)
+    consumer = StreamConsumer(relay=None)
     for _ in range(count):
-        follower.retire(tables())
+        consumer.retire(tables())
     taken = 0
-    while follower.has_retired:
-        follower.step_retired()
+    while consumer.has_retired:
+        consumer.step_retired()
         taken += 1
     return taken
 
 
-def test_several_that_wait_go_as_fast_as_one() -> None:
+def test_several_retired_tables_are_freed_in_as_few_steps_as_one() -> None:
     assert 1 < steps(3) == steps(1)

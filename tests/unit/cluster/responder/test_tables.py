@@ -24,7 +24,7 @@ from support.builders.tables import (
 from wgmap.addresses import prefix_from_bytes
 from wgmap_cluster.responder.actions import Action
 from wgmap_cluster.responder.lookups import MAX_REFRESHES
-from wgmap_cluster.responder.shares import Room
+from wgmap_cluster.responder.shares import Quota
 from wgmap_cluster.responder.subscriptions import Subscriptions
 from wgmap_cluster.responder.tables import Tables
 from wgmap_cluster.state.peer_spec import PeerSpec
@@ -63,7 +63,7 @@ def _covers(wide: bytes, address: bytes) -> bool:
 
 
 @given(owned, st.integers(0, 31), st.booleans())
-def test_longest_match_pieces_and_room_are_what_a_simple_model_says(
+def test_longest_match_subprefixes_and_free_prefixes_agree_with_a_simple_model(
     rows: list[tuple[bytes, int]], last: int, high: bool
 ) -> None:
     tables = _tables(rows)
@@ -89,16 +89,16 @@ def test_longest_match_pieces_and_room_are_what_a_simple_model_says(
     assert not any(part.overlaps(prefix_from_bytes(p)) for p in inside)
     if part.prefixlen > best[0]:
         assert any(part.supernet().overlaps(prefix_from_bytes(p)) for p in inside)
-    pieces, are_all = space.split(found, (found.peer,), 64, 256)
+    subprefixes, are_all = space.split(found, (found.peer,), 64, 256)
     assert are_all
-    left = {a for piece in pieces for a in prefix_from_bytes(piece)}
+    left = {a for subprefix in subprefixes for a in prefix_from_bytes(subprefix)}
     taken = {a for p in inside for a in prefix_from_bytes(p)}
     assert left == set(prefix_from_bytes(best)) - taken
-    assert len(pieces) == len(set(pieces))
+    assert len(subprefixes) == len(set(subprefixes))
 
 
 @given(owned, st.lists(st.integers(0, 11), max_size=6))
-def test_coverings_come_narrowest_first_and_removal_leaves_no_trace(
+def test_covering_mappings_come_narrowest_first_and_removal_leaves_no_trace(
     rows: list[tuple[bytes, int]], removed: list[int]
 ) -> None:
     tables = _tables(rows)
@@ -115,7 +115,7 @@ def test_coverings_come_narrowest_first_and_removal_leaves_no_trace(
     assert len(tables.space(0, 4)) == len(dict(rows)) + len(wide), "enrolled, and in the trie"
 
 
-def test_families_and_tenants_do_not_mix() -> None:
+def test_address_families_and_tenants_have_separate_address_spaces() -> None:
     tables = Tables()
     for row in (mapped("a1", "0.0.0.0/0"), mapped("a2", "::/0", tenant=3)):
         tables.put(row)
@@ -178,7 +178,7 @@ def newer(version: int) -> Mapping:
     return mapped("a2", "10.66.2.1/32", version=version)
 
 
-def test_the_present_tables_serve_until_all_rows_are_there() -> None:
+def test_the_current_tables_serve_until_a_snapshot_is_complete() -> None:
     network = Network(*TWO)
     network.service.on_replica_message(Frame(8, (CLUSTER, *TWO[:3]), begins=True), network.now)
     assert version(network) == 1
@@ -188,7 +188,7 @@ def test_the_present_tables_serve_until_all_rows_are_there() -> None:
     assert (version(network), network.index) == (9, 9)
 
 
-def test_a_barrier_that_comes_while_rows_do_is_one_of_the_present_tables() -> None:
+def test_a_read_barrier_that_completes_during_a_snapshot_answers_no_refresh() -> None:
     network = Network(*TWO)
     number = barrier(network.ask("a1", "10.66.2.1/32", refresh=True))
     network.service.on_replica_message(
@@ -197,7 +197,7 @@ def test_a_barrier_that_comes_while_rows_do_is_one_of_the_present_tables() -> No
     assert sent(network.barrier(number)) == []
 
 
-def test_rows_that_did_not_all_come_are_forgotten() -> None:
+def test_an_incomplete_snapshot_is_discarded() -> None:
     network = Network(*TWO)
     network.service.on_replica_message(Frame(8, begins=True), network.now)
     network.service.on_replica_detached()
@@ -206,7 +206,7 @@ def test_rows_that_did_not_all_come_are_forgotten() -> None:
     assert version(network) == 9
 
 
-def test_an_older_copy_that_is_caught_up_with_is_the_same_log() -> None:
+def test_an_older_snapshot_followed_by_later_changes_gives_the_current_state() -> None:
     network = Network(*TWO)
     network.change(newer(9), index=9)
     network.service.on_replica_detached()
@@ -216,10 +216,10 @@ def test_an_older_copy_that_is_caught_up_with_is_the_same_log() -> None:
     network.change(newer(10), index=10)
     network.lease(10)
     assert version(network) == 10
-    assert network.service.follower.is_authoritative(network.now)
+    assert network.service.consumer.is_authoritative(network.now)
 
 
-def test_another_clusters_copy_is_taken_whatever_its_index() -> None:
+def test_a_snapshot_of_another_cluster_is_accepted_whatever_its_index() -> None:
     network = Network(*TWO)
     network.change(newer(9), index=9)
     network.copy(3, replace(CLUSTER, id=b"another"), *TWO)
@@ -235,7 +235,7 @@ def barrier(actions: list[Action]) -> int:
     return asked.number
 
 
-def test_a_refresh_waits_for_its_barrier_and_sees_what_came_before_it() -> None:
+def test_a_refresh_waits_for_its_read_barrier_and_sees_earlier_commits() -> None:
     network = Network(*TWO)
     network.lease(-1)
     actions = network.ask("a1", "10.66.2.1/32", refresh=True)
@@ -265,7 +265,7 @@ def test_a_refresh_is_not_answered_without_its_barrier() -> None:
     assert network.service.counters["rejected.refresh_no_replica"] == 1
 
 
-def test_a_refresh_whose_turn_comes_too_late_is_not_answered() -> None:
+def test_a_refresh_that_is_dequeued_after_its_deadline_is_not_answered() -> None:
     """Its answer would be authoritative about a state older than the staleness bound."""
     network = Network(*TWO)
     assert SETTINGS.refresh_timeout_s == 1.0
@@ -275,7 +275,7 @@ def test_a_refresh_whose_turn_comes_too_late_is_not_answered() -> None:
     assert network.service.counters["refresh.timed_out"] == 1
 
 
-def test_refreshes_share_a_barrier_that_was_asked_for_after_they_came() -> None:
+def test_refreshes_share_a_read_barrier_that_was_requested_after_their_arrival() -> None:
     network = Network(*TWO)
     first = [barrier(network.ask("a1", "10.66.2.1/32", refresh=True)) for _ in range(4)]
     for _ in range(3):
@@ -304,8 +304,8 @@ def test_a_requester_that_is_revoked_while_it_waits_gets_nothing() -> None:
 # ----------------------------------------------------------------------------- bounds
 
 
-def test_subscriptions_drop_the_oldest_and_count_it() -> None:
-    subscriptions = Subscriptions(Room(5, 1), max_per_subject=3)
+def test_a_full_subscription_table_evicts_the_oldest_and_counts_the_eviction() -> None:
+    subscriptions = Subscriptions(Quota(5, 1), max_per_subject=3)
     first = 8
     other = 9
     for agent in range(1, 5):

@@ -56,7 +56,7 @@ def acknowledge(network: Network, name: str, notify: MapNotify) -> list[Action]:
     return network.send(name, encode(MapNotifyAck(notify.nonce, notify.records)))
 
 
-def test_the_report_comes_with_the_acknowledgement_of_the_other_side() -> None:
+def test_the_trace_report_is_sent_when_the_destination_acknowledges() -> None:
     network = Network(*ROWS)
     actions = network.send("a1", request())
     assert len(replies(actions)) == 1
@@ -67,7 +67,7 @@ def test_the_report_comes_with_the_acknowledgement_of_the_other_side() -> None:
     assert reports(network.tick(5)) == [], "once"
 
 
-def test_a_push_that_nobody_acknowledges_is_reported_in_the_end() -> None:
+def test_an_unacknowledged_notification_gives_a_trace_report_after_a_timeout() -> None:
     network = Network(*ROWS)
     actions = network.send("a1", request())
     pushed = push(actions, "a2")
@@ -82,14 +82,14 @@ def test_a_push_that_nobody_acknowledges_is_reported_in_the_end() -> None:
     [("10.66.9.9", NONCE), ("10.66.1.1", NONCE), ("10.66.2.1", 7)],
     ids=["unknown", "own", "notifies nobody"],
 )
-def test_where_nobody_is_pushed_to_the_report_comes_at_once(eid: str, nonce: int) -> None:
+def test_a_traced_lookup_that_notifies_no_agent_is_reported_at_once(eid: str, nonce: int) -> None:
     network = Network(*ROWS)
     actions = network.send("a1", request(eid, nonce))
     index = network.index
     assert reports(actions) == [(control("a1"), nonce, Report(index, None, None))]
 
 
-def test_two_that_trace_one_destination_with_one_nonce_get_a_report_each() -> None:
+def test_two_tracers_of_one_destination_with_the_same_nonce_each_get_a_report() -> None:
     network = Network(enrolled("a4"), mapped("a4", "10.66.4.1/32"), *ROWS)
     pushes = [push(network.send(name, request()), "a2") for name in ("a1", "a4")]
     for name, pushed in zip(("a1", "a4"), pushes, strict=True):
@@ -105,7 +105,7 @@ def test_other_lookups_and_plain_clients_get_no_report() -> None:
         assert reports(actions + network.tick(2)) == []
 
 
-def test_a_traced_lookup_says_what_is_known_of_revocations_as_any_other() -> None:
+def test_a_traced_lookup_causes_the_same_catch_up_as_an_untraced_lookup() -> None:
     network = Network(*ROWS)
     plain = network.send("a1", request(since=0))
     network.acknowledge(plain)
@@ -114,7 +114,7 @@ def test_a_traced_lookup_says_what_is_known_of_revocations_as_any_other() -> Non
 
 
 @pytest.mark.parametrize("seconds", [0.0, 1e-6, 0.5, 4294.0])
-def test_a_report_reads_as_it_was_written(seconds: float) -> None:
+def test_a_trace_report_round_trips_through_its_encoding(seconds: float) -> None:
     for report in (Report(1 << 40, seconds, None), Report(3, 0.0, seconds)):
         message = decode(encode(MapNotify(1, (), xtr=report.xtr())))
         assert isinstance(message, MapNotify)

@@ -25,7 +25,7 @@ def signer() -> Iterator[Signer]:
         yield Signer(SECRET, ledger)
 
 
-def test_the_index_finds_the_same_overlaps_as_a_scan(signer: Signer) -> None:
+def test_the_ledgers_prefix_index_finds_the_same_overlaps_as_a_linear_scan(signer: Signer) -> None:
     rng = random.Random(1)
     addresses = (bytes(rng.choices((0, 255), k=size)) for size in (4, 16) * 60)
     prefixes = [around(address, rng.randint(0, 8 * len(address))) for address in addresses]
@@ -59,7 +59,9 @@ def test_a_signature_costs_the_same_in_a_larger_ledger(signer: Signer) -> None:
     assert count_instructions("b", "10.2.0.0/16") < few + 200
 
 
-def test_an_address_is_free_only_when_its_certificate_has_ended(signer: Signer) -> None:
+def test_a_deleted_peers_address_is_reused_only_after_the_floor_revokes_its_certificate(
+    signer: Signer,
+) -> None:
     signer.ledger.set_settings(Settings("acme", OVERLAY, (prefix("10.0.0.0/30"),)))
     signer.invite("a", Change(), SECRET, 0)
     signer.invite("b", Change(), SECRET, 0)
@@ -72,7 +74,9 @@ def test_an_address_is_free_only_when_its_certificate_has_ended(signer: Signer) 
     signer.invite("c", Change(), SECRET, 0)
 
 
-def test_the_floor_waits_for_a_certificate_that_was_not_delivered(signer: Signer) -> None:
+def test_the_floor_does_not_revoke_a_certificate_until_its_renewal_is_delivered(
+    signer: Signer,
+) -> None:
     first, _ = signer.invite("a", Change(), SECRET, 1)
     signer.delivered(first)
     signer.renew("a", 2)
@@ -80,10 +84,12 @@ def test_the_floor_waits_for_a_certificate_that_was_not_delivered(signer: Signer
     assert signer.ledger.floor == first.entry.certificate.serial
 
 
-def test_a_restored_ledger_takes_back_no_ended_peer_and_no_orphan(signer: Signer) -> None:
+def test_a_restored_ledger_recovers_no_revoked_peer_and_no_device_without_a_group(
+    signer: Signer,
+) -> None:
     address = (prefix("10.0.0.1/32"),)
     signer.end("stolen", 1)
-    assert not signer.take_back(Certificate(Kind.HOST, SECRET, "stolen", address, serial=5))
-    assert not signer.take_back(Certificate(Kind.DEVICE, SECRET, "phone", address, serial=5))
-    assert signer.take_back(Certificate(Kind.HOST, SECRET, "other", address, serial=5))
-    assert not signer.take_back(Certificate(Kind.HOST, SECRET, "older", address, serial=4))
+    assert not signer.recover(Certificate(Kind.HOST, SECRET, "stolen", address, serial=5))
+    assert not signer.recover(Certificate(Kind.DEVICE, SECRET, "phone", address, serial=5))
+    assert signer.recover(Certificate(Kind.HOST, SECRET, "other", address, serial=5))
+    assert not signer.recover(Certificate(Kind.HOST, SECRET, "older", address, serial=4))

@@ -25,7 +25,7 @@ ACTION = Note("note", "", "", TENANT, ACME)
 
 @pytest.fixture
 def driver(monkeypatch: pytest.MonkeyPatch) -> Driver:
-    """Return a cluster in which ACME has used up its share."""
+    """Return a cluster in which the tenant ACME has used up its quota of audit rows."""
     monkeypatch.setattr(audit, "MAX_ROWS", 4)
     monkeypatch.setattr(audit, "MAX_CLONE_ROWS", 2)
     monkeypatch.setattr(audit, "TENANT_ROWS", SHARE)
@@ -38,7 +38,7 @@ def driver(monkeypatch: pytest.MonkeyPatch) -> Driver:
     return made
 
 
-def test_a_tenant_is_refused_before_any_row_is_lost(driver: Driver) -> None:
+def test_a_tenant_at_its_audit_quota_is_refused_and_no_audit_row_is_evicted(driver: Driver) -> None:
     assert driver.refused(ACTION) is Reason.LIMIT
     driver.done(replace(ACTION, tenant=OTHER))
     batch = tuple(new(f"p{number}", number, tenant=OTHER) for number in range(1, SHARE))
@@ -47,7 +47,9 @@ def test_a_tenant_is_refused_before_any_row_is_lost(driver: Driver) -> None:
     assert len(state.audit) == state.cluster.last_audit
 
 
-def test_a_full_trail_stops_neither_the_isp_nor_the_end_of_a_stolen_host(driver: Driver) -> None:
+def test_a_full_audit_quota_blocks_neither_the_operator_nor_revoking_a_stolen_host(
+    driver: Driver,
+) -> None:
     driver.done(enrol("stolen", 1, tenant=ACME))
     driver.done(SetSuspended("stolen", ACME, True, TENANT))
     assert driver.refused(SetSuspended("stolen", ACME, False, TENANT)) is Reason.LIMIT
@@ -57,18 +59,20 @@ def test_a_full_trail_stops_neither_the_isp_nor_the_end_of_a_stolen_host(driver:
     assert len(state.audit) == state.cluster.last_audit
 
 
-def test_the_share_grows_with_the_limit_on_peers(driver: Driver) -> None:
+def test_a_tenants_audit_quota_grows_with_its_peer_limit(driver: Driver) -> None:
     driver.done(set_tenant(ACME, max_peers=SHARE))
     driver.done(ACTION)
 
 
-def test_the_next_tenant_with_the_same_number_has_a_whole_share(driver: Driver) -> None:
+def test_a_new_tenant_with_a_reused_number_starts_with_an_unused_audit_quota(
+    driver: Driver,
+) -> None:
     driver.done(DeleteTenant(ACME, ORIGIN))
     driver.done(set_tenant(ACME))
     driver.done(ACTION)
 
 
-def test_old_rows_free_the_share_and_go_a_few_at_a_time(driver: Driver) -> None:
+def test_old_audit_rows_free_the_quota_and_are_evicted_a_few_at_a_time(driver: Driver) -> None:
     state = driver.machine.state
     state.put(replace(state.cluster, clock=audit.KEPT_S))
     sizes = []
@@ -79,7 +83,7 @@ def test_old_rows_free_the_share_and_go_a_few_at_a_time(driver: Driver) -> None:
     assert driver.refused(ACTION) is Reason.LIMIT
 
 
-def test_old_rows_do_not_pile_up_beyond_the_share(
+def test_old_audit_rows_do_not_accumulate_beyond_the_tenants_quota(
     driver: Driver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(audit, "MAX_ROWS", 100)
@@ -89,7 +93,9 @@ def test_old_rows_do_not_pile_up_beyond_the_share(
     assert len(state.audit_accounts[Author.TENANT, ACME]) == SHARE
 
 
-def test_hosts_displace_only_the_rows_of_their_own_account(driver: Driver) -> None:
+def test_a_flood_of_clone_reports_evicts_no_audit_row_of_another_tenant_or_author(
+    driver: Driver,
+) -> None:
     state = driver.machine.state
     driver.done(Note(audit.CLONED, "twin", "", ORIGIN, OTHER))
     before = set(state.audit)

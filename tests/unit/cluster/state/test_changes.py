@@ -31,7 +31,7 @@ def read(changes: Changes, index: int, most: int = 1) -> tuple[int, Sequence[Row
     return None if change is None else (change.index, change.rows)
 
 
-def test_each_command_is_read_alone_or_several_together() -> None:
+def test_the_change_buffer_returns_one_log_entry_or_several_on_request() -> None:
     changes = Changes()
     changes.add(3, (ROWS[3],))
     changes.add(4, ())
@@ -44,7 +44,9 @@ def test_each_command_is_read_alone_or_several_together() -> None:
     assert read(changes, -1) is None
 
 
-def test_the_oldest_go_and_who_needs_them_is_notified(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_full_change_buffer_drops_the_oldest_rows_and_a_lagging_reader_gets_none(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr("wgmap_cluster.state.machine.MAX_ROWS", 3)
     changes = Changes()
     for index in range(1, 6):
@@ -53,7 +55,7 @@ def test_the_oldest_go_and_who_needs_them_is_notified(monkeypatch: pytest.Monkey
     assert read(changes, 2, most=9) == (5, ROWS[3:6])
 
 
-def test_who_waits_is_called_once() -> None:
+def test_a_change_callback_is_called_only_for_the_next_log_entry() -> None:
     changes = Changes()
     called = []
     changes.once(lambda: called.append(changes.index))
@@ -62,7 +64,7 @@ def test_who_waits_is_called_once() -> None:
     assert called == [1]
 
 
-def test_a_machine_keeps_what_each_command_changes() -> None:
+def test_the_state_machine_buffers_each_commands_rows_until_a_snapshot_is_loaded() -> None:
     driver = Driver()
     driver.done(enrol("a1", 1, "10.66.1.0/24"))
     driver.registered(register(1, 1, "10.66.1.0/24"))
@@ -85,7 +87,9 @@ def test_tables_are_in_the_order_of_their_numbers_on_the_wire() -> None:
 
 
 @pytest.mark.parametrize("peers", [0, 1])
-def test_a_walk_during_a_restore_finds_the_rows_of_peers_that_come_later(peers: int) -> None:
+def test_a_table_scan_during_a_restore_finds_the_mappings_of_peers_not_yet_restored(
+    peers: int,
+) -> None:
     state = State()
     rows: list[Row] = [replace(state.cluster, restoring=b"digest")]
     for number in (1, 2):
@@ -95,11 +99,11 @@ def test_a_walk_during_a_restore_finds_the_rows_of_peers_that_come_later(peers: 
         rows.append(Mapping(0, b"\x20" + address, number, b"", (), 1, 1))
     for row in rows:
         state.put(row)
-    walked = [row for piece in state.walk(TABLES, 256) for row in piece]
+    walked = [row for chunk in state.walk(TABLES, 256) for row in chunk]
     assert [row for row in rows if row not in walked] == []
 
 
-def test_a_walk_that_is_stuck_holds_no_copy_of_a_large_table() -> None:
+def test_a_paused_table_scan_holds_no_copy_of_a_large_table() -> None:
     state = State()
     count = 5000
     for number in range(1, count + 1):

@@ -32,7 +32,7 @@ from support.builders.state_machine import (
     set_peer,
     set_tenant,
 )
-from wgmap_cluster.state import audit, commands, invitations, peers, quota, rules, signing_keys
+from wgmap_cluster.state import audit, cluster_keys, commands, invitations, peers, quota, rules
 from wgmap_cluster.state.commands import Command, Invite, RefusedError
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import (
@@ -135,7 +135,7 @@ def script(driver: Driver) -> Iterator[Command]:
     yield commands.DeleteTenant(TENANT, ORIGIN, with_peers=True, max_rows=5)
     yield commands.DeleteTenant(FORMER_TENANT, ORIGIN, max_rows=5)
     yield commands.DeleteTenant(FORMER_TENANT + 1, ORIGIN)
-    yield commands.RotateKey(1, key(4), b"", key(5), b"", signing_keys.server_keys(state))
+    yield commands.RotateKey(1, key(4), b"", key(5), b"", cluster_keys.server_keys(state))
     yield invite_server("ms4")
     yield join_server(server(4))
     yield commands.SetEndpoints("ms4", server(4).mesh_key, (ServerEndpoint("ms4", 1),), 2, ORIGIN)
@@ -159,15 +159,15 @@ def gateway_script() -> Iterator[Command]:
 def restore_script(driver: Driver, size: int) -> Iterator[Command]:
     """Yield the commands that only a new cluster takes. Its tables grow during the restore."""
 
-    def piece(number: int) -> Command:
+    def chunk(number: int) -> Command:
         peer = Peer(number, f"p{number}", key(1000 + number), number.to_bytes(16), 0, PeerSpec())
         return commands.RestoreRows(key(1), number, msgspec.msgpack.encode([peer]))
 
     yield bootstrap()
     yield commands.RestoreBegin(key(1), bootstrap().control_prefix, ORIGIN)
     for number in range(1, size):
-        driver.done(piece(number))
-    yield piece(size)
+        driver.done(chunk(number))
+    yield chunk(size)
     yield commands.RestoreEnd(key(1), size, "", ORIGIN)
 
 
@@ -216,7 +216,7 @@ def measured() -> list[tuple[type, Work, Work]]:
 
 
 @pytest.mark.parametrize("kind", rules.RULES)
-def test_the_work_of_a_command_does_not_depend_on_the_tables(
+def test_the_cpu_and_memory_cost_of_a_command_does_not_grow_with_the_tables(
     measured: list[tuple[type, Work, Work]], kind: type
 ) -> None:
     cases = [(small, large) for other, small, large in measured if other is kind]

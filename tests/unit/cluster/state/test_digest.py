@@ -13,7 +13,7 @@ COMMANDS: tuple[Command, ...] = (
 )
 
 
-def test_every_command_changes_it_and_a_snapshot_does_not() -> None:
+def test_every_command_changes_the_state_digest_and_a_snapshot_preserves_it() -> None:
     driver = Driver()
     seen = {digest(driver.machine.copies())}
     for command in COMMANDS:
@@ -25,7 +25,7 @@ def test_every_command_changes_it_and_a_snapshot_does_not() -> None:
     assert digest(other.copies()) == digest(driver.machine.copies())
 
 
-def test_the_order_of_rows_does_not_count() -> None:
+def test_the_state_digest_does_not_depend_on_the_order_of_rows() -> None:
     driver = Driver()
     for command in COMMANDS:
         driver.apply(command)

@@ -65,7 +65,7 @@ def add_invitations(driver: Driver, count: int) -> tuple[str, ...]:
     return tuple(driver.machine.state.invitations)
 
 
-def test_the_largest_enrolment_fits(driver: Driver) -> None:
+def test_the_largest_enrolment_fits_one_log_entry(driver: Driver) -> None:
     peers = tuple(
         new(f"{number}", 1000 + number, f"10.66.{number // 250}.{number % 250}/32", tenant=TENANT)
         for number in range(450)
@@ -75,7 +75,9 @@ def test_the_largest_enrolment_fits(driver: Driver) -> None:
     assert driver.apply(command) == Done(len(peers))
 
 
-def test_the_largest_batches_of_presence_and_renewals_fit(driver: Driver) -> None:
+def test_the_largest_batches_of_presence_changes_and_renewals_fit_one_log_entry(
+    driver: Driver,
+) -> None:
     numbers = add_peers(driver, commands.MAX_BATCH, PeerSpec())
     online = tuple(rows.Presence(number, True, 2**31) for number in numbers)
     assert driver.apply(commands.SetPresence(online, 2**31)) == Done(len(numbers))
@@ -83,7 +85,7 @@ def test_the_largest_batches_of_presence_and_renewals_fit(driver: Driver) -> Non
     assert driver.apply(commands.Renew(tuple(numbers))) == Done(len(numbers))
 
 
-def test_the_largest_batch_of_reports_fits(driver: Driver) -> None:
+def test_the_largest_batch_of_host_reports_fits_one_log_entry(driver: Driver) -> None:
     numbers = add_peers(driver, commands.MAX_REPORTS, LARGEST_SPEC)
     report = rows.HostReport(32 * "v", PREFIXES[:16], bytes(16), 300 * "r", TENANT)
     reports = tuple((address_of(key(number)), report) for number in numbers)
@@ -91,7 +93,9 @@ def test_the_largest_batch_of_reports_fits(driver: Driver) -> None:
     assert len(driver.changed()) == len(numbers)
 
 
-def test_the_largest_invitations_can_be_kept(driver: Driver) -> None:
+def test_detaching_the_largest_invitations_from_their_token_fits_one_log_entry(
+    driver: Driver,
+) -> None:
     invitations = add_invitations(driver, commands.MAX_REWRITTEN_INVITATIONS)
     driver.done(commands.KeepInvitations(invitations, WORDY))
     assert not any(row.token for row in driver.machine.state.invitations.values())
@@ -114,7 +118,9 @@ def test_a_peer_with_the_most_invitations_can_be_revoked(driver: Driver) -> None
     assert all(row.is_closed for row in state.invitations.values())
 
 
-def test_a_reading_writes_only_its_own_epoch(driver: Driver) -> None:
+def test_a_usage_reading_does_not_rewrite_the_counter_rows_of_other_machines(
+    driver: Driver,
+) -> None:
     traffic = rows.Traffic(*8 * [2**50])
     for number in range(20):
         reading = commands.Reading(TENANT, number.to_bytes(8), traffic)

@@ -95,7 +95,7 @@ def search_pauses(driver: Driver) -> int:
 def test_a_full_pool_is_refused_and_a_freed_address_is_found_in_few_steps(
     driver: Driver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pools, "STEPS_PER_PIECE", 16)
+    monkeypatch.setattr(pools, "STEPS_PER_SLICE", 16)
     driver.done(add(*(device(f"d{number}", 1000 + number) for number in range(252))))
     assert "no address of group gw is free" in refusal(driver, add(device("late", 11)))
     driver.done(DeletePeer("d200", 0, ORIGIN))
@@ -104,10 +104,10 @@ def test_a_full_pool_is_refused_and_a_freed_address_is_found_in_few_steps(
     assert "10.66.0.203/32" in prefixes_of(driver, "late")
 
 
-def test_a_new_device_costs_one_step_however_many_there_are(
+def test_finding_a_new_devices_address_takes_one_step_even_with_many_devices(
     driver: Driver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pools, "STEPS_PER_PIECE", 1)
+    monkeypatch.setattr(pools, "STEPS_PER_SLICE", 1)
     driver.done(add(*(device(f"d{number}", 1000 + number) for number in range(100))))
     assert not search_pauses(driver)
 
@@ -156,17 +156,21 @@ def test_a_host_that_joins_gets_no_address_of_a_group(driver: Driver) -> None:
         ([member(f"m{number}", 20 + number) for number in range(15)], "has 16 members"),
     ],
 )
-def test_a_refusal_names_its_cause(driver: Driver, peers: list[NewPeer], cause: str) -> None:
+def test_an_invalid_group_member_or_device_is_refused_with_the_cause(
+    driver: Driver, peers: list[NewPeer], cause: str
+) -> None:
     assert cause in refusal(driver, add(*peers))
 
 
 @pytest.mark.parametrize("malformed", [b"short", bytes(32)])
-def test_a_malformed_key_is_no_command(malformed: bytes) -> None:
+def test_a_malformed_device_key_is_rejected_when_the_command_is_built(malformed: bytes) -> None:
     with pytest.raises(ValueError, match="not a WireGuard public key"):
         NewPeer("d", 0, PeerSpec(group=1, device_key=malformed))
 
 
-def test_a_revoked_device_stays_barred_and_other_tenants_learn_nothing(driver: Driver) -> None:
+def test_a_revoked_devices_key_stays_barred_and_its_name_is_hidden_from_other_tenants(
+    driver: Driver,
+) -> None:
     driver.done(add(group("g", "10.66.0.0/24", settings=OTHER_GATEWAY, tenant=7)))
     foreign = add(device("d", 10, of=5, tenant=7))
     assert refusal(driver, foreign) == "the key is taken"
@@ -177,7 +181,7 @@ def test_a_revoked_device_stays_barred_and_other_tenants_learn_nothing(driver: D
     assert not revocation.is_for_agents
 
 
-def test_no_change_strands_a_member_or_a_device(driver: Driver) -> None:
+def test_changes_that_would_orphan_a_groups_member_or_device_are_refused(driver: Driver) -> None:
     machine = driver.machine
     ipv6_pool = prefix(POOLS[1])
     driver.done(enrol("router", 3, "10.66.0.0/22"))
@@ -204,7 +208,9 @@ def test_no_change_strands_a_member_or_a_device(driver: Driver) -> None:
     assert not machine.state.allocations
 
 
-def test_one_command_moves_the_mappings_and_a_stale_one_does_not(driver: Driver) -> None:
+def test_a_failover_moves_all_group_mappings_at_once_and_a_stale_failover_is_refused(
+    driver: Driver,
+) -> None:
     state = driver.machine.state
     stale = hold(state, "a2")
     driver.done(hold(state, "a1"))
@@ -219,7 +225,7 @@ def test_one_command_moves_the_mappings_and_a_stale_one_does_not(driver: Driver)
     assert is_newer(after.version, before.version)
 
 
-def test_only_a_registered_member_can_hold_and_nobody_can_register_for_a_group(
+def test_only_a_registered_member_becomes_holder_and_no_host_registers_a_groups_prefix(
     driver: Driver,
 ) -> None:
     driver.done(add(new("host", 3, "10.66.1.3/32"), member("a4", 4, "10.66.1.4/32")))
@@ -229,7 +235,9 @@ def test_only_a_registered_member_can_hold_and_nobody_can_register_for_a_group(
     assert driver.refused(register(1, 6, POOLS[0])) is Reason.NOT_OWNER
 
 
-def test_the_mappings_follow_the_holder_and_the_group(driver: Driver) -> None:
+def test_a_groups_mappings_track_the_holders_data_key_and_the_groups_prefixes(
+    driver: Driver,
+) -> None:
     state = driver.machine.state
     driver.done(hold(state, "a1"))
     driver.done(register(1, 6, "10.66.1.1/32", data=77))
@@ -259,7 +267,9 @@ def test_a_group_that_grows_inside_its_holders_network_keeps_all_mappings(
 
 
 @pytest.mark.parametrize("end", ["group", "suspend", "revoke", "leave", "expire", "withdraw"])
-def test_the_mappings_end_with_the_holder_or_the_group(driver: Driver, end: str) -> None:
+def test_a_groups_mappings_are_removed_when_its_holder_is_gone_or_it_is_suspended(
+    driver: Driver, end: str
+) -> None:
     driver.done(hold(driver.machine.state, "a1"))
     commands = {
         "group": SetSuspended("gw", 0, True, ORIGIN),
@@ -280,11 +290,11 @@ def test_a_backup_restores_groups(driver: Driver, revoked: list[str]) -> None:
     state = driver.machine.state
     converter = RowConverter(0.0, revoked)
     rows = [row for kind in KEPT for row in state.tables[table_of(kind)].values()]
-    (piece,) = pack([*converter.convert(rows), *converter.finish()], ROWS_BYTES)
+    (chunk,) = pack([*converter.convert(rows), *converter.finish()], ROWS_BYTES)
     restored = Driver()
     digest = bytes(32)
     restored.done(RestoreBegin(digest, state.cluster.control_prefix, ORIGIN))
-    restored.done(RestoreRows(digest, 1, piece))
+    restored.done(RestoreRows(digest, 1, chunk))
     restored.done(RestoreEnd(digest, 1, "", ORIGIN))
     assert holders(restored) == ({} if revoked else holders(driver))
     assert restored.machine.state.groups.device_keys == {key(10): 4}

@@ -77,7 +77,9 @@ def refusal(driver: Driver, command: Join | Invite) -> str:
     return str(result)
 
 
-def test_a_host_gets_its_own_name_and_one_number_in_both_families(driver: Driver) -> None:
+def test_a_joining_host_keeps_its_name_and_gets_the_same_host_number_in_ipv4_and_ipv6(
+    driver: Driver,
+) -> None:
     driver.done(enrol("a1", 90, "10.66.1.1/32", "fd66::1/128"))
     driver.done(invite())
     assert driver.done(join(1)).count == 1
@@ -85,7 +87,7 @@ def test_a_host_gets_its_own_name_and_one_number_in_both_families(driver: Driver
     assert driver.machine.state.addresses[address_of(key(1))] == peer(driver, "web").number
 
 
-def test_one_line_lets_one_host_in_and_tells_the_next_who_it_was(driver: Driver) -> None:
+def test_a_single_use_invitation_refuses_a_second_host_and_names_the_first(driver: Driver) -> None:
     driver.done(invite())
     driver.done(join(1))
     assert refusal(driver, join(2)) == "the invitation has been used: web joined with it"
@@ -116,7 +118,9 @@ def test_a_wall_clock_that_is_behind_prolongs_no_invitation(driver: Driver) -> N
     assert refusal(driver, replace(join(1), wall_s=1)) == "the invitation has expired"
 
 
-def test_an_invitation_ends_in_time_or_is_withdrawn(driver: Driver) -> None:
+def test_an_expired_or_withdrawn_invitation_refuses_joins_and_is_deleted_later(
+    driver: Driver,
+) -> None:
     driver.done(invite(valid_s=60.0))
     driver.done(invite(number=2, uses=2))
     driver.done(Expire(59.0))
@@ -134,7 +138,7 @@ def test_an_invitation_ends_in_time_or_is_withdrawn(driver: Driver) -> None:
     assert not driver.machine.state.invited
 
 
-def test_a_name_that_is_not_to_be_had_gets_the_number(driver: Driver) -> None:
+def test_a_taken_or_reserved_host_name_gets_the_host_number_as_a_suffix(driver: Driver) -> None:
     driver.done(invite(uses=9))
     for number, host in enumerate(("web", "web", "wpad", "ms1"), 1):
         driver.done(join(number, host))
@@ -155,7 +159,9 @@ def test_a_host_cannot_choose_a_name_for_which_another_is_invited(driver: Driver
     assert peer(driver, "db").control_key == key(2)
 
 
-def test_an_operator_gives_any_name_and_any_addresses(driver: Driver) -> None:
+def test_an_operators_invitation_may_set_a_reserved_name_and_any_free_address(
+    driver: Driver,
+) -> None:
     driver.done(invite("wpad", spec=PeerSpec((prefix("10.66.200.1/32"),))))
     driver.done(join(1))
     assert texts(peer(driver, "wpad")) == ["10.66.200.1/32"]
@@ -172,7 +178,9 @@ def test_an_invitation_is_refused_if_its_limit_would_let_no_host_join(driver: Dr
     driver.done(join(2, invitation=2))
 
 
-def test_a_new_machine_takes_the_place_of_an_old_one(driver: Driver) -> None:
+def test_a_replacement_host_takes_over_the_name_and_addresses_of_the_old_host(
+    driver: Driver,
+) -> None:
     driver.done(enrol("db", 1, "10.66.9.9/32"))
     driver.registered(register(1, 7, "10.66.9.9/32"))
     assert refusal(driver, invite("db")) == (
@@ -186,7 +194,7 @@ def test_a_new_machine_takes_the_place_of_an_old_one(driver: Driver) -> None:
     assert driver.refused(invite("nobody", 2, replaces=True)) is Reason.UNKNOWN_PEER
 
 
-def test_the_peer_that_was_meant_is_replaced_whatever_it_is_called_now(driver: Driver) -> None:
+def test_a_replacement_invitation_applies_to_the_same_peer_after_a_rename(driver: Driver) -> None:
     driver.done(enrol("db", 1, "10.66.9.9/32"))
     driver.done(invite("db", replaces=True))
     driver.done(set_peer(driver.machine, "db", new_name="old"))
@@ -195,14 +203,14 @@ def test_the_peer_that_was_meant_is_replaced_whatever_it_is_called_now(driver: D
     assert (peer(driver, "old").control_key, peer(driver, "db").control_key) == (key(3), key(2))
 
 
-def test_the_key_of_an_invitation_is_no_peers(driver: Driver) -> None:
+def test_an_invitations_tunnel_key_cannot_become_a_peers_control_key(driver: Driver) -> None:
     """The invitation's holder has the private key, and two rows would share one tunnel."""
     driver.done(invite())
     assert refusal(driver, join(1001)) == "the control key is taken: by an invitation"
     assert driver.refused(enrol("a1", 1001, "10.66.1.1/32")) is Reason.KEY_TAKEN
 
 
-def test_an_invitation_reveals_nothing_of_other_virtual_networks(driver: Driver) -> None:
+def test_a_refused_join_does_not_name_another_tenants_peer(driver: Driver) -> None:
     driver.done(set_tenant(7))
     driver.done(invite(tenant=7))
     driver.done(enrol("secret", 1, "10.66.1.1/32"))
@@ -212,7 +220,7 @@ def test_an_invitation_reveals_nothing_of_other_virtual_networks(driver: Driver)
 def test_the_search_for_an_address_skips_wide_prefixes(
     driver: Driver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pools, "STEPS_PER_PIECE", 3)
+    monkeypatch.setattr(pools, "STEPS_PER_SLICE", 3)
     driver.done(enrol("gateway", 90, "10.66.0.0/17", "fd66::8000/120"))
     driver.done(invite())
     assert searches.advance(searches.complete(driver.machine.state, join(1))) is not None
@@ -227,7 +235,7 @@ def test_a_revoked_host_does_not_come_back_by_an_invitation(driver: Driver) -> N
     assert refusal(driver, join(1)) == "the peer is revoked: web"
 
 
-def test_an_address_is_used_again_after_all_others(driver: Driver) -> None:
+def test_a_freed_address_is_reused_only_after_the_rest_of_the_pool(driver: Driver) -> None:
     driver.done(SetTenant(0, ORIGIN, pool=(prefix("10.66.8.0/29"),)))
     driver.done(enrol("wide", 90, "10.66.8.4/31"))  # has .4 and .5
     driver.done(invite("n{n}", uses=99))
@@ -268,7 +276,9 @@ def test_without_a_pool_addresses_come_from_the_overlays_first_prefix(driver: Dr
     assert texts(peer(driver, "n1")) == ["172.16.1.1/32"]
 
 
-def test_a_prefix_over_one_range_of_a_pool_leaves_the_next_whole(driver: Driver) -> None:
+def test_if_a_peer_covers_one_pool_range_allocation_starts_at_the_next_ranges_beginning(
+    driver: Driver,
+) -> None:
     driver.done(set_tenant(0, pool=(prefix("10.66.8.0/29"), prefix("10.66.9.0/29"))))
     driver.done(enrol("router", 90, "10.66.8.0/24"))
     driver.done(invite())
@@ -277,7 +287,7 @@ def test_a_prefix_over_one_range_of_a_pool_leaves_the_next_whole(driver: Driver)
 
 
 @pytest.mark.parametrize("greedy", [0, 7])
-def test_a_tenant_leaves_room_for_the_invitations_of_others(
+def test_a_tenants_invitation_quota_leaves_capacity_for_other_tenants(
     driver: Driver, monkeypatch: pytest.MonkeyPatch, greedy: int
 ) -> None:
     monkeypatch.setattr(invitations, "MAX_KEYS", 8)
@@ -291,7 +301,7 @@ def test_a_tenant_leaves_room_for_the_invitations_of_others(
     driver.done(invite(number=4, tenant=8))
 
 
-def test_invitations_that_are_over_make_room(
+def test_a_used_invitation_is_evicted_when_a_new_invitation_needs_its_capacity(
     driver: Driver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(invitations, "MAX_KEYS", 3)
@@ -303,7 +313,7 @@ def test_invitations_that_are_over_make_room(
     assert [*driver.machine.state.invitations] == ["i1", "i3", "i4"]
 
 
-def test_a_tenants_new_invitations_displace_only_its_own(
+def test_a_tenants_new_invitations_evict_no_invitation_of_another_tenant(
     driver: Driver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(invitations, "MAX_KEYS", 8)
@@ -316,7 +326,7 @@ def test_a_tenants_new_invitations_displace_only_its_own(
     assert driver.done(join(1)).count == 0, "the host can still ask for its answer"
 
 
-def test_the_invitations_of_a_revoked_token_give_their_room_back(
+def test_the_invitations_of_a_revoked_token_free_their_quota(
     driver: Driver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(invitations, "MAX_KEYS", 1)
@@ -411,7 +421,7 @@ TestAnyOrder = AnyOrder.TestCase
 TestAnyOrder.settings = settings(max_examples=25, stateful_step_count=25, deadline=None)
 
 
-def test_ephemeral_hosts_leave_their_tenant_room_in_the_audit_trail(
+def test_ephemeral_joins_are_refused_before_they_exhaust_the_tenants_audit_quota(
     driver: Driver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(audit, "TENANT_ROWS", 20)
@@ -427,7 +437,7 @@ def test_ephemeral_hosts_leave_their_tenant_room_in_the_audit_trail(
     assert "audit trail" in refusal(driver, joins[-1])
 
 
-def test_a_tenant_without_invitations_is_not_told_to_withdraw_some(
+def test_a_tenant_blocked_by_other_tenants_invitations_is_told_to_ask_the_operator(
     driver: Driver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(invitations, "MAX_KEYS", 4)

@@ -52,7 +52,7 @@ def driver() -> Driver:
 
 
 @pytest.mark.parametrize("cause", Cause)
-def test_every_end_revokes_the_id_and_only_a_revocation_bars_the_key(
+def test_suspend_revoke_delete_and_move_all_revoke_the_id_but_only_revoke_bars_the_key(
     driver: Driver, cause: Cause
 ) -> None:
     state = driver.machine.state
@@ -72,7 +72,9 @@ def test_every_end_revokes_the_id_and_only_a_revocation_bars_the_key(
     driver.refused(REGISTER)
 
 
-def test_a_suspended_peer_keeps_what_it_has_and_returns_under_a_new_id(driver: Driver) -> None:
+def test_a_suspended_peer_keeps_its_name_prefix_and_key_and_resumes_under_a_new_id(
+    driver: Driver,
+) -> None:
     state = driver.machine.state
     ids = {state.peers[1].id}
     driver.done(enrol("b", 2, "10.66.2.1/32"))
@@ -98,7 +100,7 @@ def test_neither_a_new_host_nor_a_move_ends_a_suspension(driver: Driver) -> None
     assert driver.refused(register(2, 1, ADDRESS, tenant=7)) is Reason.SUSPENDED
 
 
-def test_a_deleted_peer_frees_everything_and_its_host_may_come_back(driver: Driver) -> None:
+def test_a_deleted_peer_can_enrol_again_with_the_same_name_key_and_address(driver: Driver) -> None:
     state = driver.machine.state
     driver.done(DELETE)
     assert driver.refused(DELETE) is Reason.UNKNOWN_PEER
@@ -108,7 +110,9 @@ def test_a_deleted_peer_frees_everything_and_its_host_may_come_back(driver: Driv
 
 
 @pytest.mark.parametrize("then", [DELETE, enrol("A1", 2, ADDRESS)])
-def test_a_key_stays_barred_when_the_row_of_its_peer_goes(driver: Driver, then: Command) -> None:
+def test_a_revoked_key_stays_barred_after_its_peers_row_is_deleted(
+    driver: Driver, then: Command
+) -> None:
     driver.done(REVOKE)
     assert driver.refused(RESUME) is Reason.REVOKED
     driver.done(then)
@@ -117,7 +121,9 @@ def test_a_key_stays_barred_when_the_row_of_its_peer_goes(driver: Driver, then: 
 
 
 @pytest.mark.parametrize("end", [REVOKE, DELETE])
-def test_an_invitation_to_replace_a_peer_ends_with_it(driver: Driver, end: Command) -> None:
+def test_revoking_or_deleting_a_peer_withdraws_its_replacement_invitation(
+    driver: Driver, end: Command
+) -> None:
     driver.done(Invite("i", "a1", 0, PeerSpec(), (key(1000),), 60, 1, True, ORIGIN))
     driver.done(end)
     assert driver.refused(Join("i", key(2), "host", ORIGIN)) is Reason.WITHDRAWN
@@ -159,7 +165,9 @@ def test_churn_leaves_every_table_bounded(driver: Driver, monkeypatch: pytest.Mo
 # Ephemeral peers.
 
 
-def test_only_an_active_ephemeral_peer_is_abandoned_and_a_renewal_saves_it(driver: Driver) -> None:
+def test_an_absent_ephemeral_peer_is_deleted_unless_it_is_suspended_or_renews(
+    driver: Driver,
+) -> None:
     state = driver.machine.state
     assert not is_abandoned(state, state.peers[1], 1e9)
     driver.done(set_peer(driver.machine, "a1", ephemeral=True))
@@ -195,7 +203,7 @@ def test_an_ephemeral_peer_gets_time_to_register_after_a_change(
     assert is_abandoned(state, state.peers[1], 5000.0 + EPHEMERAL_GRACE_S)
 
 
-def test_a_restore_keeps_tenants_suspensions_and_bars_and_the_ephemeral_still_go(
+def test_a_restore_keeps_tenants_suspensions_barred_keys_and_ephemeral_expiry(
     driver: Driver,
 ) -> None:
     driver.done(Expire(1e6))
@@ -209,16 +217,16 @@ def test_a_restore_keeps_tenants_suspensions_and_bars_and_the_ephemeral_still_go
     tables = driver.machine.copies()
     converter = RowConverter(0.0, ["acme/stolen", "stolen"])
     converted = converter.convert(row for kind in KEPT for row in tables[table_of(kind)])
-    pieces = [*pack(converted, ROWS_BYTES), *pack(converter.finish(), ROWS_BYTES)]
+    chunks = [*pack(converted, ROWS_BYTES), *pack(converter.finish(), ROWS_BYTES)]
     assert converter.revoked_names == {"acme/stolen"}
 
     restored = Driver()
     state = restored.machine.state
     digest = b"d" * 32
     restored.done(RestoreBegin(digest, state.cluster.control_prefix, ORIGIN))
-    for number, piece in enumerate(pieces, 1):
-        restored.done(RestoreRows(digest, number, piece))
-    restored.done(RestoreEnd(digest, len(pieces), "", ORIGIN))
+    for number, chunk in enumerate(chunks, 1):
+        restored.done(RestoreRows(digest, number, chunk))
+    restored.done(RestoreEnd(digest, len(chunks), "", ORIGIN))
     old = driver.machine.state
     assert (state.tenants, state.tokens) == (old.tenants, old.tokens)
     assert restored.refused(REGISTER) is Reason.SUSPENDED

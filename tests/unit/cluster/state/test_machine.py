@@ -55,7 +55,7 @@ def versions(driver: Driver) -> dict[str, int]:
 # Bootstrap.
 
 
-def test_bootstrap_only_on_an_empty_state() -> None:
+def test_bootstrap_is_accepted_only_on_an_empty_state() -> None:
     driver = Driver(founded=False)
     assert driver.refused(enrol("a1", 1, "10.66.1.1/32")) is Reason.NOT_FOUNDED
     driver.done(bootstrap())
@@ -70,7 +70,9 @@ def test_bootstrap_only_on_an_empty_state() -> None:
 # Enrolment.
 
 
-def test_enrolment_is_idempotent_and_conflicts_are_typed(driver: Driver) -> None:
+def test_enrolment_is_idempotent_and_each_conflict_has_its_own_refusal_reason(
+    driver: Driver,
+) -> None:
     assert not driver.done(enrol("a1", 1, "fd66::1/128", "10.66.1.0/24")).count
     assert driver.machine.state.peers[1].control_address == address_of(key(1))
     assert driver.refused(enrol("a1", 1, "10.66.2.0/24")) is Reason.NAME_TAKEN
@@ -84,13 +86,13 @@ def test_enrolment_is_idempotent_and_conflicts_are_typed(driver: Driver) -> None
     driver.done(enrol("b", 2, "10.66.1.0/24", tenant=7))
 
 
-def test_an_agent_cannot_be_enrolled_as_a_server(driver: Driver) -> None:
+def test_a_peer_cannot_be_enrolled_with_a_servers_key_or_control_address(driver: Driver) -> None:
     its = server(1)
     client = NewPeer("b", 0, PeerSpec(), control_address=its.control_address)
     assert driver.refused(Enrol((client,), ORIGIN)) is Reason.ADDRESS_TAKEN
     for stolen in (its.control_key, its.mesh_key):
-        thief = NewPeer("b", 0, PeerSpec(), control_key=stolen)
-        assert driver.refused(Enrol((thief,), ORIGIN)) is Reason.KEY_TAKEN
+        attacker = NewPeer("b", 0, PeerSpec(), control_key=stolen)
+        assert driver.refused(Enrol((attacker,), ORIGIN)) is Reason.KEY_TAKEN
 
 
 @pytest.mark.parametrize(
@@ -110,13 +112,15 @@ def test_an_agent_cannot_be_enrolled_as_a_server(driver: Driver) -> None:
         "::1/128",
     ],
 )
-def test_prefixes_of_the_cluster_and_not_unicast_are_refused(driver: Driver, text: str) -> None:
+def test_the_clusters_own_prefixes_and_non_unicast_prefixes_cannot_be_enrolled(
+    driver: Driver, text: str
+) -> None:
     assert driver.refused(enrol("b", 2, text)) is Reason.PREFIX_RESERVED
     change = set_peer(driver.machine, "a1", prefixes=(prefix(text),))
     assert driver.refused(change) is Reason.PREFIX_RESERVED
 
 
-def test_set_peer_takes_mappings_outside_the_new_prefixes(driver: Driver) -> None:
+def test_changing_a_peers_prefixes_removes_its_mappings_outside_them(driver: Driver) -> None:
     driver.registered(register(1, 1, "10.66.1.7/32", "fd66::1/128"))
     driver.done(set_peer(driver.machine, "a1", prefixes=(prefix("fd66::1/128"),)))
     assert list(versions(driver)) == ["fd66::1/128"]
@@ -125,7 +129,7 @@ def test_set_peer_takes_mappings_outside_the_new_prefixes(driver: Driver) -> Non
     assert driver.refused(set_peer(driver.machine, "nobody")) is Reason.UNKNOWN_PEER
 
 
-def test_a_new_control_key_resets_the_peer(driver: Driver) -> None:
+def test_a_new_control_key_clears_the_peers_mappings_and_last_nonce(driver: Driver) -> None:
     driver.registered(register(1, 50, "fd66::1/128"))
     driver.done(set_peer(driver.machine, "a1", control_key=key(9)))
     assert versions(driver) == {}
@@ -134,7 +138,9 @@ def test_a_new_control_key_resets_the_peer(driver: Driver) -> None:
     assert versions(driver) == {"fd66::1/128": 2}
 
 
-def test_a_more_specific_enrolment_takes_the_mappings_inside_it(driver: Driver) -> None:
+def test_enrolling_a_more_specific_prefix_removes_the_former_owners_mappings_inside_it(
+    driver: Driver,
+) -> None:
     driver.registered(register(1, 1, "10.66.1.0/24", "10.66.1.64/32"))
     driver.done(enrol("b", 2, "10.66.1.64/26"))
     assert list(versions(driver)) == ["10.66.1.0/24"]
@@ -143,7 +149,7 @@ def test_a_more_specific_enrolment_takes_the_mappings_inside_it(driver: Driver) 
     assert versions(driver)["10.66.1.64/32"] == 2, "newer than what the former owner had"
 
 
-def test_audit_tells_who_did_what_and_no_secret(driver: Driver) -> None:
+def test_the_audit_trail_records_operator_action_and_subject_but_no_secret(driver: Driver) -> None:
     client = NewPeer("oor", 0, PeerSpec(lisp_key=b"hush!"), control_address=b"\x0a\0\0\1")
     driver.done(Enrol((client,), ORIGIN))
     driver.done(Revoke("a1", ORIGIN))
@@ -161,7 +167,9 @@ def test_audit_tells_who_did_what_and_no_secret(driver: Driver) -> None:
 # Revocation.
 
 
-def test_revocation_removes_and_reserves(driver: Driver) -> None:
+def test_revocation_removes_the_mappings_bars_the_key_and_frees_the_prefixes(
+    driver: Driver,
+) -> None:
     driver.registered(register(1, 1, "fd66::1/128", data=42))
     driver.done(Revoke("a1", ORIGIN))
     state = driver.machine.state
@@ -180,7 +188,9 @@ def test_revocation_removes_and_reserves(driver: Driver) -> None:
     assert state.counts()[:3] == (1, 1, 1)
 
 
-def test_a_revocation_on_condition_is_decided_where_it_is_applied(driver: Driver) -> None:
+def test_a_conditional_revocation_is_refused_if_the_peers_revision_has_changed(
+    driver: Driver,
+) -> None:
     driver.done(set_peer(driver.machine, "a1", limit=3))  # another client was faster
     assert driver.refused(Revoke("a1", ORIGIN, if_match=revision(1))) is Reason.CHANGED
     assert not driver.machine.state.revocations
@@ -192,7 +202,7 @@ def test_a_revocation_on_condition_is_decided_where_it_is_applied(driver: Driver
 # Registration.
 
 
-def test_only_the_owner_registers_exactly_or_inside(driver: Driver) -> None:
+def test_a_peer_may_register_only_its_own_prefixes_or_more_specific_ones(driver: Driver) -> None:
     driver.done(enrol("b", 2, "10.66.2.0/24"))
     driver.registered(register(1, 1, "10.66.1.0/24", "10.66.1.9/32"))
     assert driver.refused(register(1, 2, "10.66.2.0/24")) is Reason.NOT_OWNER
@@ -220,7 +230,7 @@ def test_only_an_agent_is_registered_without_a_locator(driver: Driver) -> None:
 
 
 def test_a_data_key_belongs_to_one_peer(driver: Driver) -> None:
-    driver.done(enrol("thief", 2, "10.66.2.0/24"))
+    driver.done(enrol("attacker", 2, "10.66.2.0/24"))
     driver.registered(register(1, 1, "fd66::1/128", data=42))
     stolen = register(2, 1, "10.66.2.0/24", data=42)
     assert driver.refused(stolen) is Reason.DATA_KEY_TAKEN
@@ -228,11 +238,13 @@ def test_a_data_key_belongs_to_one_peer(driver: Driver) -> None:
     assert driver.refused(stolen) is Reason.DATA_KEY_TAKEN, "a1 may come back with it"
     driver.registered(register(1, 2, "fd66::1/128", data=43))
     driver.registered(stolen)
-    driver.done(Revoke("thief", ORIGIN))
+    driver.done(Revoke("attacker", ORIGIN))
     assert driver.machine.state.data_keys == {key(43): (1,)}
 
 
-def test_nonces_greater_equal_older(driver: Driver) -> None:
+def test_a_registration_with_a_higher_nonce_applies_and_an_older_nonce_is_outdated(
+    driver: Driver,
+) -> None:
     first = register(1, 10, "fd66::1/128")
     assert driver.registered(first).effect is Effect.APPLIED
     assert driver.registered(first).effect is Effect.UNCHANGED
@@ -245,7 +257,9 @@ def test_nonces_greater_equal_older(driver: Driver) -> None:
     assert (newer.effect, newer.mappings[0].version) == (Effect.APPLIED, 2)
 
 
-def test_a_registration_replaces_the_whole_set_and_ttl_zero_withdraws(driver: Driver) -> None:
+def test_a_registration_replaces_all_of_a_peers_mappings_and_ttl_zero_withdraws_them(
+    driver: Driver,
+) -> None:
     driver.registered(register(1, 1, "10.66.1.1/32", "10.66.1.2/32"))
     driver.registered(register(1, 2, "10.66.1.2/32", "fd66::1/128"))
     assert sorted(versions(driver)) == ["10.66.1.2/32", "fd66::1/128"]
@@ -254,7 +268,7 @@ def test_a_registration_replaces_the_whole_set_and_ttl_zero_withdraws(driver: Dr
     assert driver.machine.state.registrations[1].ttl_minutes == 0
 
 
-def test_versions_rise_with_changes_only_and_survive(driver: Driver) -> None:
+def test_map_versions_rise_only_on_changes_and_continue_after_a_withdrawal(driver: Driver) -> None:
     driver.registered(register(1, 1, "10.66.1.0/24", "fd66::1/128"))
     driver.registered(register(1, 2, "10.66.1.0/24", "fd66::1/128"))
     assert versions(driver) == {"10.66.1.0/24": 1, "fd66::1/128": 1}
@@ -285,7 +299,7 @@ def test_plain_clients_register_prefix_by_prefix_in_any_nonce_order(driver: Driv
 # Clock and expiry.
 
 
-def test_expiry_spares_who_was_seen(driver: Driver) -> None:
+def test_expiry_removes_only_the_mappings_of_peers_that_did_not_renew(driver: Driver) -> None:
     driver.done(enrol("b", 2, "10.66.2.0/24"))
     driver.registered(register(1, 1, "fd66::1/128", ttl=1))
     driver.registered(register(2, 1, "10.66.2.0/24", ttl=1))
@@ -318,7 +332,9 @@ def test_the_longest_prefix_wins_within_a_tenant(driver: Driver) -> None:
     assert state.keys[key(1)] == state.addresses[address_of(key(1))] == state.names[0]["a1"] == 1
 
 
-def test_mappings_of_a_peer_share_their_values_also_out_of_a_snapshot(driver: Driver) -> None:
+def test_a_peers_mappings_share_key_and_locator_objects_after_loading_a_snapshot(
+    driver: Driver,
+) -> None:
     driver.registered(register(1, 1, "10.66.1.1/32", "10.66.1.2/32", "10.66.1.3/32"))
     other = Machine()
     load_snapshot(other, driver.machine.snapshot())

@@ -65,7 +65,7 @@ def driver() -> Driver:
 # Changing a peer.
 
 
-def test_a_change_takes_effect_on_the_revision_that_was_looked_at(driver: Driver) -> None:
+def test_a_conditional_peer_change_applies_only_at_the_matching_revision(driver: Driver) -> None:
     change = set_peer(driver.machine, "a1", prefixes=(prefix("fd66::1/128"),), if_match=revision(1))
     driver.done(change)
     assert driver.refused(change) is Reason.CHANGED
@@ -73,13 +73,17 @@ def test_a_change_takes_effect_on_the_revision_that_was_looked_at(driver: Driver
     assert driver.machine.state.peers[1].revision == revision(2), "the repetition is none"
 
 
-def test_enrolling_again_asks_for_the_values_not_the_revision(driver: Driver) -> None:
+def test_enrolling_a_peer_again_with_equal_values_is_a_no_op_at_any_revision(
+    driver: Driver,
+) -> None:
     for prefixes in (("fd66::1/128",), ("10.66.1.0/24", "fd66::1/128")):
         driver.done(set_peer(driver.machine, "a1", prefixes=tuple(map(prefix, prefixes))))
     assert not driver.done(enrol("a1", 1, "10.66.1.0/24", "fd66::1/128")).count
 
 
-def test_a_renamed_peer_keeps_all_it_has(driver: Driver) -> None:
+def test_a_renamed_peer_keeps_its_number_and_mappings_and_frees_its_old_name(
+    driver: Driver,
+) -> None:
     driver.registered(register(1, 7, "10.66.1.7/32", "fd66::1/128"))
     state = driver.machine.state
     before = sorted_mappings(state, 1)
@@ -91,7 +95,7 @@ def test_a_renamed_peer_keeps_all_it_has(driver: Driver) -> None:
     assert driver.refused(set_peer(driver.machine, "a1", new_name="b1")) is Reason.NAME_TAKEN
 
 
-def test_renaming_and_losing_a_prefix_at_once(driver: Driver) -> None:
+def test_a_rename_that_also_removes_a_prefix_drops_that_prefixs_mapping(driver: Driver) -> None:
     driver.registered(register(1, 7, "10.66.1.7/32", "fd66::1/128"))
     driver.done(set_peer(driver.machine, "a1", new_name="b1", prefixes=(prefix("fd66::1/128"),)))
     assert [k[1] for k in driver.machine.state.mappings] == [prefix("fd66::1/128")]
@@ -108,7 +112,9 @@ def test_a_mapping_stays_while_it_is_inside_the_prefixes_of_its_peer(driver: Dri
     assert not driver.machine.state.mappings, "the prefix of b is longer"
 
 
-def test_the_audit_says_what_was_changed_and_no_secret(driver: Driver) -> None:
+def test_the_audit_row_of_a_peer_change_lists_the_changed_settings_but_no_secret(
+    driver: Driver,
+) -> None:
     driver.done(set_peer(driver.machine, "a1", new_name="b1", limit=3, lisp_key=b"hush!"))
     row = list(driver.machine.state.audit.values())[-1]
     assert (row.action, row.subject) == ("set", "a1")
@@ -118,7 +124,7 @@ def test_the_audit_says_what_was_changed_and_no_secret(driver: Driver) -> None:
 # Batches.
 
 
-def test_a_batch_is_enrolled_whole_and_again_changes_nothing(driver: Driver) -> None:
+def test_a_batch_enrolment_skips_existing_peers_and_is_idempotent(driver: Driver) -> None:
     batch = Enrol(
         (new("a1", 1, "10.66.1.0/24", "fd66::1/128"), new("b", 2, "10.66.2.0/24")), ORIGIN
     )
@@ -139,7 +145,7 @@ def test_a_batch_is_enrolled_whole_and_again_changes_nothing(driver: Driver) -> 
         (new("a1", 1, "10.66.9.0/24"), Reason.NAME_TAKEN),
     ],
 )
-def test_one_bad_peer_keeps_the_batch_out_and_is_named(
+def test_an_invalid_peer_fails_the_whole_batch_and_its_position_is_reported(
     driver: Driver, bad: NewPeer, reason: Reason
 ) -> None:
     before = driver.machine.copies()
@@ -150,7 +156,7 @@ def test_one_bad_peer_keeps_the_batch_out_and_is_named(
     assert driver.machine.copies() == before
 
 
-def test_a_batch_takes_the_mappings_inside_its_prefixes_once(driver: Driver) -> None:
+def test_a_batch_with_nested_prefixes_removes_a_displaced_mapping_only_once(driver: Driver) -> None:
     driver.registered(register(1, 1, "10.66.1.64/32", "10.66.1.9/32"))
     batch = (new("b", 2, "10.66.1.64/26"), new("c", 3, "10.66.1.64/27"))
     driver.done(Enrol(batch, ORIGIN))
@@ -186,7 +192,7 @@ def test_a_peers_limit_holds_for_prefixes_and_mappings(driver: Driver) -> None:
     driver.registered(moved)  # as many or fewer are always accepted
 
 
-def test_a_tenant_is_limited_and_others_are_not(driver: Driver) -> None:
+def test_a_tenants_mapping_limit_does_not_affect_other_tenants(driver: Driver) -> None:
     driver.done(SetTenant(0, ORIGIN, max_mappings=1))
     driver.done(set_tenant(7))
     driver.done(enrol("b", 2, "10.66.1.0/24", tenant=7))
@@ -204,7 +210,7 @@ def test_a_tenant_is_limited_and_others_are_not(driver: Driver) -> None:
 # Tenants.
 
 
-def test_overlapping_address_space_is_kept_apart(driver: Driver) -> None:
+def test_two_tenants_can_register_the_same_prefix_independently(driver: Driver) -> None:
     driver.done(set_tenant(7))
     driver.done(enrol("b", 2, "10.66.1.0/24", "fd66::1/128", tenant=7))
     driver.registered(register(1, 1, "10.66.1.5/32"))
@@ -220,7 +226,7 @@ def test_overlapping_address_space_is_kept_apart(driver: Driver) -> None:
     assert state.revocations[1].tenant == 7
 
 
-def test_each_tenant_is_counted_on_its_own(driver: Driver) -> None:
+def test_peers_and_mappings_are_counted_per_tenant(driver: Driver) -> None:
     driver.done(set_tenant(7))
     driver.done(enrol("b", 2, "10.66.1.0/24", tenant=7))
     driver.done(enrol("c", 3, "10.66.2.0/24", tenant=7))
@@ -251,7 +257,7 @@ def test_a_tenant_has_its_overlay_or_the_clusters(driver: Driver) -> None:
 # Revocations since a number.
 
 
-def test_revocations_since_a_number_oldest_first_and_bounded(driver: Driver) -> None:
+def test_revocations_after_a_number_are_listed_oldest_first_up_to_a_limit(driver: Driver) -> None:
     for number in range(2, 6):
         driver.done(enrol(f"b{number}", number, f"10.66.{number}.0/24"))
         driver.done(Revoke(f"b{number}", ORIGIN))
@@ -267,7 +273,7 @@ def test_revocations_since_a_number_oldest_first_and_bounded(driver: Driver) -> 
 # Restore.
 
 
-def piece(*rows: Row) -> bytes:
+def chunk(*rows: Row) -> bytes:
     (data,) = pack(rows, 24_000)
     return data
 
@@ -283,14 +289,14 @@ def restoring() -> Driver:
     return driver
 
 
-def test_pieces_take_effect_once_and_in_order() -> None:
+def test_backup_chunks_are_restored_exactly_once_and_in_order() -> None:
     driver = restoring()
-    first = RestoreRows(DIGEST, 1, piece(Cluster(last_audit=40)))
+    first = RestoreRows(DIGEST, 1, chunk(Cluster(last_audit=40)))
     assert driver.refused(replace(first, number=2)) is Reason.INVALID
     assert driver.done(first).count == 1
     assert driver.done(replace(first, rows=b"whatever")).count == 1, "it is in"
     assert driver.done(RestoreBegin(DIGEST, CONTROL, ORIGIN)).count == 1
-    driver.done(RestoreRows(DIGEST, 2, piece(a_peer("a1", 1, "10.66.1.0/24"))))
+    driver.done(RestoreRows(DIGEST, 2, chunk(a_peer("a1", 1, "10.66.1.0/24"))))
     assert driver.refused(RestoreEnd(DIGEST, 3, "", ORIGIN)) is Reason.INVALID
     end = RestoreEnd(DIGEST, 2, "from there", ORIGIN)
     assert driver.done(end).count
@@ -301,9 +307,9 @@ def test_pieces_take_effect_once_and_in_order() -> None:
     assert driver.refused(RestoreBegin(DIGEST, CONTROL, ORIGIN)) is Reason.NOT_EMPTY
 
 
-def test_while_a_backup_is_restored_nobody_registers_and_little_is_changed() -> None:
+def test_registrations_and_operator_changes_are_refused_during_a_restore() -> None:
     driver = restoring()
-    driver.done(RestoreRows(DIGEST, 1, piece(a_peer("a1", 1, "10.66.1.0/24"))))
+    driver.done(RestoreRows(DIGEST, 1, chunk(a_peer("a1", 1, "10.66.1.0/24"))))
     for command in (
         register(1, 1, "10.66.1.1/32"),
         enrol("b", 2, "10.66.2.0/24"),
@@ -340,31 +346,31 @@ def test_only_an_empty_cluster_with_the_same_control_prefix_takes_a_backup(
     ],
     ids=str,
 )
-def test_rows_that_do_not_belong_are_refused_whole(bad: Row) -> None:
+def test_a_backup_chunk_with_an_invalid_row_is_refused_entirely(bad: Row) -> None:
     driver = restoring()
-    data = piece(Cluster(last_audit=40), bad)
+    data = chunk(Cluster(last_audit=40), bad)
     driver.refused(RestoreRows(DIGEST, 1, data))
 
 
-def test_peers_that_contradict_each_other_in_one_piece_are_refused() -> None:
-    data = piece(a_peer("a1", 1, "10.66.1.0/24"), a_peer("a2", 2, "10.66.1.0/24"))
+def test_a_backup_chunk_with_two_peers_of_the_same_prefix_is_refused() -> None:
+    data = chunk(a_peer("a1", 1, "10.66.1.0/24"), a_peer("a2", 2, "10.66.1.0/24"))
     assert restoring().refused(RestoreRows(DIGEST, 1, data)) is Reason.PREFIX_TAKEN
 
 
-def test_prefixes_that_nothing_is_known_of_start_above_the_floor() -> None:
+def test_after_a_restore_map_versions_start_above_the_prefixs_or_the_clusters_floor() -> None:
     driver = restoring()
     rows = (
         Cluster(version_floor=1024),
         VersionFloor(0, prefix("10.66.1.0/24"), 3500),
         a_peer("a1", 1, "10.66.1.0/24", "fd66::1/128"),
     )
-    driver.done(RestoreRows(DIGEST, 1, piece(*rows)))
+    driver.done(RestoreRows(DIGEST, 1, chunk(*rows)))
     driver.done(RestoreEnd(DIGEST, 1, "", ORIGIN))
     done = driver.registered(register(1, 1, "10.66.1.1/32", "fd66::1/128"))
     assert [row.version for row in done.mappings] == [3501, 1025]
 
 
-def test_a_plain_client_is_limited_too(driver: Driver) -> None:
+def test_the_mapping_limit_also_applies_to_a_plain_lisp_client(driver: Driver) -> None:
     address = ipaddress.ip_address("10.0.0.1").packed
     own = (prefix("10.66.5.0/24"),)
     client = NewPeer("oor", 0, PeerSpec(own, lisp_key=b"s", limit=1), control_address=address)

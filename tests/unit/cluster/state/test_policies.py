@@ -1,4 +1,4 @@
-"""A policy in the log: it takes effect as a whole or not at all, and leaves no pieces behind."""
+"""A policy in the log takes effect atomically, and leaves no unused chunks behind."""
 
 from hashlib import sha256
 
@@ -11,7 +11,7 @@ from wgmap_cluster.state import policies
 from wgmap_cluster.state.commands import DeleteTenant, Reason, SetPolicy
 
 SMALL = rule("small", "web", "db", "icmp")
-# Hashes do not compress, so this needs several pieces.
+# Hashes do not compress, so this needs several chunks.
 LARGE = "".join(f"# {sha256(bytes(number)).hexdigest()}\n" for number in range(2000))
 
 
@@ -25,7 +25,7 @@ def in_force(driver: Driver) -> str:
     return Document.decode(policies.content(state, 0, state.policies[0].digest)).text
 
 
-def test_an_unfinished_upload_changes_nothing_and_gives_way_to_the_next() -> None:
+def test_an_unfinished_policy_upload_has_no_effect_and_the_next_upload_discards_it() -> None:
     driver = Driver()
     apply(driver, SMALL)
     *uploads, missing, switch = policy_commands(LARGE)
@@ -36,14 +36,14 @@ def test_an_unfinished_upload_changes_nothing_and_gives_way_to_the_next() -> Non
     assert in_force(driver) == SMALL
 
     apply(driver, "")
-    assert len([*driver.machine.state.pieces_of(0)]) == 1
+    assert len([*driver.machine.state.policy_chunks_of(0)]) == 1
     driver.done(missing)
     assert driver.refused(switch) is Reason.CHANGED
     apply(driver, LARGE)
     assert in_force(driver) == LARGE
 
 
-def test_a_policy_replaces_only_the_one_that_it_was_compared_with() -> None:
+def test_a_conditional_policy_change_needs_the_etag_of_the_current_policy() -> None:
     driver = Driver()
     apply(driver, SMALL)
     upload, switch = policy_commands("")
@@ -54,10 +54,10 @@ def test_a_policy_replaces_only_the_one_that_it_was_compared_with() -> None:
     assert in_force(driver) == ""
 
 
-def test_a_policy_goes_with_its_tenant() -> None:
+def test_deleting_a_tenant_deletes_its_policy() -> None:
     driver = Driver()
     driver.done(set_tenant(7))
     apply(driver, SMALL, 7)
     driver.done(DeleteTenant(7, ORIGIN))
     state = driver.machine.state
-    assert (state.policies, [*state.pieces_of(7)]) == ({}, [])
+    assert (state.policies, [*state.policy_chunks_of(7)]) == ({}, [])

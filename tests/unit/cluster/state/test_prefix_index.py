@@ -21,7 +21,9 @@ def prefixes(draw: st.DrawFn) -> bytes:
 @pytest.mark.slow
 @settings(deadline=None)
 @given(st.dictionaries(prefixes(), st.booleans()), st.lists(prefixes(), min_size=1))
-def test_prefixes_around_inside_and_outside(stays: dict[bytes, bool], asked: list[bytes]) -> None:
+def test_queries_for_covering_contained_and_outside_prefixes_match_a_linear_scan(
+    stays: dict[bytes, bool], asked: list[bytes]
+) -> None:
     state = State()
     numbers = {prefix: number for number, prefix in enumerate(stays, 1)}
     for prefix, number in numbers.items():

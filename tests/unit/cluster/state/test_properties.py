@@ -61,7 +61,7 @@ from wgmap_cluster.state.commands import (
     decode,
     encode,
 )
-from wgmap_cluster.state.machine import PIECE_BYTES, Machine, SnapshotError, digest
+from wgmap_cluster.state.machine import CHUNK_BYTES, Machine, SnapshotError, digest
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.prefixes import text
 from wgmap_cluster.state.registration import sorted_mappings
@@ -202,7 +202,7 @@ def snapshot(machine: Machine) -> list[bytes]:
 
 @settings(max_examples=80, deadline=None)
 @given(HISTORIES, st.integers(0, 30))
-def test_same_commands_same_rows_and_snapshot_and_a_restore_anywhere(
+def test_equal_commands_give_equal_states_even_with_a_snapshot_reload_at_any_point(
     history: list[bytes], cut: int
 ) -> None:
     whole = Machine()
@@ -221,7 +221,9 @@ def test_same_commands_same_rows_and_snapshot_and_a_restore_anywhere(
 
 @settings(max_examples=60, deadline=None)
 @given(HISTORIES)
-def test_a_copy_kept_from_changes_equals_the_tables(history: list[bytes]) -> None:
+def test_a_state_built_from_the_change_stream_equals_the_original_tables(
+    history: list[bytes],
+) -> None:
     driver = Driver(founded=False)
     copy = State()
     for command in history:
@@ -283,14 +285,16 @@ def test_the_order_of_rows_affects_neither_indexes_nor_decisions(
 
 
 @given(COMMANDS)
-def test_commands_survive_their_bytes(command: Command) -> None:
+def test_commands_round_trip_through_encoding_and_decoding(command: Command) -> None:
     assert decode(encode(command)) == command
 
 
 @pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(COMMANDS.map(encode), st.data())
-def test_damaged_commands_change_nothing_or_are_commands(data: bytes, draw: st.DataObject) -> None:
+def test_a_corrupted_command_that_is_refused_leaves_the_state_unchanged(
+    data: bytes, draw: st.DataObject
+) -> None:
     position = draw.draw(st.integers(0, len(data) - 1))
     value = draw.draw(st.integers(0, 255))
     driver = Driver()
@@ -329,12 +333,14 @@ HOST = b"\x20" + A4
         (raw(9, "../etc", ["ms1", "root", "now"]), "matching regex"),
     ],
 )
-def test_bad_commands_are_named(data: bytes, what: str) -> None:
+def test_decoding_a_malformed_command_raises_an_error_that_names_the_defect(
+    data: bytes, what: str
+) -> None:
     with pytest.raises(CommandError, match=what):
         decode(data)
 
 
-def test_a_command_too_large_is_not_written() -> None:
+def test_encoding_an_oversized_command_raises_an_error() -> None:
     with pytest.raises(CommandError, match="too many"):
         encode(Enrol(tuple(new(f"{n:063d}", 1, "fd66::/64") for n in range(400)), ORIGIN))
 
@@ -348,18 +354,18 @@ def test_the_largest_register_fits_a_command() -> None:
 
 
 @pytest.mark.slow
-def test_snapshot_pieces_are_bounded_and_a_picture_of_the_moment() -> None:
+def test_a_snapshot_has_bounded_chunks_and_excludes_later_changes() -> None:
     driver = Driver()
     for number in range(2000):
         address = struct.pack(">I", 0x0A000000 + number)
         client = commands.NewPeer(f"p{number}", 0, PeerSpec(), control_address=address)
         driver.done(Enrol((client,), ORIGIN))
-    pieces = driver.machine.snapshot()
+    chunks = driver.machine.snapshot()
     before = driver.machine.copies()
     driver.done(Expire(5.0))
-    drawn = list(pieces)
+    drawn = list(chunks)
     assert len(drawn) >= 5
-    assert max(map(len, drawn)) <= PIECE_BYTES + 5
+    assert max(map(len, drawn)) <= CHUNK_BYTES + 5
     restored = Machine()
     load_snapshot(restored, drawn)
     assert restored.copies() == before
@@ -369,7 +375,7 @@ HEAD = msgspec.msgpack.encode((2, 0))
 
 
 @pytest.mark.parametrize(
-    "pieces",
+    "chunks",
     [
         [],
         [b"\xc1"],
@@ -380,23 +386,23 @@ HEAD = msgspec.msgpack.encode((2, 0))
         [HEAD, msgspec.msgpack.encode([[0, "x"]])],
     ],
 )
-def test_a_bad_snapshot_is_refused_and_changes_nothing(pieces: list[bytes]) -> None:
+def test_a_bad_snapshot_is_refused_and_changes_nothing(chunks: list[bytes]) -> None:
     driver = Driver()
     before = driver.machine.copies()
     with pytest.raises(SnapshotError):
-        load_snapshot(driver.machine, pieces)
+        load_snapshot(driver.machine, chunks)
     assert driver.machine.copies() == before
 
 
-def test_rows_larger_than_a_piece_travel_alone() -> None:
+def test_a_row_larger_than_the_chunk_size_gets_a_chunk_of_its_own() -> None:
     rows = [VersionFloor(0, prefix(f"10.{n}.0.0/16"), 1) for n in range(3)]
-    pieces = list(pack(rows, 10))
-    assert len(pieces) == 3
-    assert [row for piece in pieces for row in unpack(piece)] == rows
+    chunks = list(pack(rows, 10))
+    assert len(chunks) == 3
+    assert [row for chunk in chunks for row in unpack(chunk)] == rows
 
 
 @given(st.integers(1, 4095), st.integers(1, 4095))
-def test_version_order_is_total_and_circular(version: int, other: int) -> None:
+def test_map_version_order_is_total_and_wraps_around(version: int, other: int) -> None:
     assert is_newer(version, other) + is_newer(other, version) == (version != other)
     assert is_newer(next_version(version), version)
     assert 1 <= next_version(version) <= 4095
@@ -421,7 +427,7 @@ def inside(narrow: str, wide: str) -> bool:
 
 
 class Registry(RuleBasedStateMachine):
-    """Enrolment, registration and the life cycle compared with a model of the rules of WIRE.md."""
+    """Enrolment, registration and the life cycle compared with a model of their rules."""
 
     def __init__(self) -> None:
         super().__init__()

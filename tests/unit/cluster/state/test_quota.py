@@ -1,4 +1,4 @@
-"""A tenant's rows have a limit in bytes, which never hinders a move or a revocation."""
+"""A tenant's rows have a memory quota, which never prevents roaming or a revocation."""
 
 import tracemalloc
 from collections.abc import Callable, Iterator
@@ -20,7 +20,7 @@ from support.builders.state_machine import (
     set_tenant,
 )
 from wgmap.protocol import trust
-from wgmap.protocol.following import MAX_ROUTES
+from wgmap.protocol.assignments import MAX_ROUTES
 from wgmap_cluster.admin.fleet import Fleet
 from wgmap_cluster.responder.tables import Tables
 from wgmap_cluster.state import commands, footprint, machine, quota, rows
@@ -37,7 +37,7 @@ NETWORK = "10.66.1.0/24"
 
 @pytest.fixture
 def full() -> Driver:
-    """A tenant with one registered router, above a limit that was lowered."""
+    """Return a cluster whose tenant has one registered router, and exceeds its lowered quota."""
     driver = Driver()
     driver.done(set_tenant(ACME))
     driver.done(enrol("a1", 1, NETWORK, tenant=ACME))
@@ -46,7 +46,7 @@ def full() -> Driver:
     return driver
 
 
-def test_nothing_grows_beyond_the_limit(full: Driver) -> None:
+def test_commands_that_grow_a_tenant_beyond_its_memory_quota_are_refused(full: Driver) -> None:
     full.done(enrol("other", 3, "10.66.0.3/32"))
     growing = [
         enrol("a2", 2, "10.66.0.2/32", tenant=ACME),
@@ -66,7 +66,9 @@ def test_nothing_grows_beyond_the_limit(full: Driver) -> None:
     assert loaded.state.footprint(ACME) == full.machine.state.footprint(ACME)
 
 
-def test_a_host_of_a_full_tenant_reports_moves_expires_and_returns(full: Driver) -> None:
+def test_a_host_of_a_tenant_over_quota_can_still_report_roam_expire_and_register_again(
+    full: Driver,
+) -> None:
     report = HostReport("1.0", (prefix(NETWORK),), b"", "")
     full.done(commands.RecordReports(((address_of(key(1)), report),)))
     locators = tuple(locator(f"2001:db8::{host}") for host in range(MAX_LOCATORS))
@@ -77,7 +79,9 @@ def test_a_host_of_a_full_tenant_reports_moves_expires_and_returns(full: Driver)
     assert full.registered(register(1, 3, NETWORK, tenant=ACME)).mappings
 
 
-def test_a_full_tenant_ends_access_but_cannot_pile_up_revocations(full: Driver) -> None:
+def test_a_tenant_over_quota_can_suspend_revoke_and_delete_a_peer_but_not_resume_it(
+    full: Driver,
+) -> None:
     full.done(commands.SetSuspended("a1", ACME, True, ORIGIN))
     assert full.refused(commands.SetSuspended("a1", ACME, False, ORIGIN)) is Reason.LIMIT
     full.done(commands.Revoke("a1", ORIGIN, tenant=ACME))
@@ -85,7 +89,9 @@ def test_a_full_tenant_ends_access_but_cannot_pile_up_revocations(full: Driver) 
 
 
 @pytest.mark.parametrize("max_peers", [0, 100_000])
-def test_the_default_has_room_for_a_policy_and_all_allowed_signed_hosts(max_peers: int) -> None:
+def test_the_default_memory_quota_fits_a_policy_and_the_maximum_of_signed_hosts(
+    max_peers: int,
+) -> None:
     tenant = rows.Tenant(ACME, max_peers=max_peers)
     total = footprint.Footprint()
     spec = PeerSpec(networks(1, 2), tags=tags(1)[:5], certificate=bytes(400))
@@ -94,7 +100,7 @@ def test_the_default_has_room_for_a_policy_and_all_allowed_signed_hosts(max_peer
     assert 0 < total.size <= (quota.byte_limit(tenant) or 0)
 
 
-def test_former_versions_of_a_large_row_do_not_pile_up() -> None:
+def test_the_change_buffer_evicts_old_versions_of_a_large_row_at_its_byte_limit() -> None:
     changes = machine.Changes()
     for index in range(1, 2000):
         changes.add(index, (peer(1, PeerSpec(tags=MAX_TAGS * (127 * "x",))),) * 2)
@@ -163,15 +169,15 @@ SHAPES: dict[str, Callable[[int], Iterator[Row]]] = {
 
 
 @pytest.mark.parametrize("shape", SHAPES)
-def test_the_prices_cover_the_memory_of_the_worst_rows(shape: str) -> None:
+def test_the_charged_footprint_covers_the_measured_memory_of_worst_case_rows(shape: str) -> None:
     made = [row for number in range(1000, 1022) for row in SHAPES[shape](number)]
-    (piece,) = rows.pack(made, 1 << 30)
+    (chunk,) = rows.pack(made, 1 << 30)
     replica, admin, responder = Driver().machine, Driver().machine, Tables()
     fleet = Fleet(admin)
     tracemalloc.start()
     try:
         for state in (replica.state, admin.state, responder):
-            for row in rows.unpack(piece):
+            for row in rows.unpack(chunk):
                 if state is not responder or not isinstance(row, rows.VersionFloor):
                     state.put(row)
         fleet.step()

@@ -62,15 +62,15 @@ def test_the_invitations_of_hosts_and_servers_are_not_interchangeable(driver: Dr
     assert driver.refused(join_server(server(5))) is Reason.NO_INVITATION
 
 
-def test_the_name_of_a_server_is_taken(driver: Driver) -> None:
+def test_inviting_a_server_with_an_existing_servers_name_is_refused(driver: Driver) -> None:
     assert driver.refused(invite_server("ms2")) is Reason.NAME_TAKEN
 
 
 @pytest.mark.parametrize("field", ["control_key", "mesh_key"])
 def test_a_server_cannot_have_the_key_of_a_peer_or_a_server(driver: Driver, field: str) -> None:
     driver.done(enrol("a1", 1, "10.66.1.0/24"))
-    thief = replace(server(4), **{field: key(1)})
-    assert driver.refused(join_server(thief)) is Reason.KEY_TAKEN
+    attacker = replace(server(4), **{field: key(1)})
+    assert driver.refused(join_server(attacker)) is Reason.KEY_TAKEN
     clone = replace(server(4), **{field: getattr(server(2), field)})
     assert driver.refused(join_server(clone)) is Reason.KEY_TAKEN
 

@@ -78,7 +78,9 @@ def test_an_older_unsigned_invitation_works_only_while_the_tenant_is_unsigned() 
 
 
 @pytest.mark.parametrize("host", [1, 2], ids=["same key", "new key"])
-def test_a_host_changes_over_by_replacing_itself(unsigned: Driver, host: int) -> None:
+def test_an_unsigned_host_gets_its_certificate_by_joining_with_a_replacement_invitation(
+    unsigned: Driver, host: int
+) -> None:
     assert unsigned.refused(invite(1, "a1", HOST, replaces=True)) is Reason.INVALID
     unsigned.done(invite(1, "a1", NETWORK, replaces=True))
     assert unsigned.done(join(1, host)).count
@@ -86,7 +88,9 @@ def test_a_host_changes_over_by_replacing_itself(unsigned: Driver, host: int) ->
     assert unsigned.machine.state.peers[1].spec == PeerSpec((prefix(NETWORK),), certificate=b"c1")
 
 
-def test_only_an_admin_begins_a_changeover(unsigned: Driver) -> None:
+def test_only_an_admin_may_add_the_first_certificate_to_a_tenant_with_unsigned_peers(
+    unsigned: Driver,
+) -> None:
     token = rows.Token("portal", bytes(32), Role.OPERATE)
     unsigned.done(commands.CreateToken(token, ORIGIN))
     portal = replace(ORIGIN, token=token.id, role=token.role)
@@ -99,7 +103,9 @@ def test_only_an_admin_begins_a_changeover(unsigned: Driver) -> None:
     unsigned.done(invite(3, "a1", replaces=True, origin=portal))
 
 
-def test_no_change_outdates_the_certificate_of_an_open_invitation(signed: Driver) -> None:
+def test_changes_that_would_invalidate_an_open_invitations_certificate_are_refused(
+    signed: Driver,
+) -> None:
     signed.done(invite(2, "a1", replaces=True))
     changes = [
         set_peer(signed.machine, "a1", new_name="b1", certificate=b"new"),
@@ -133,7 +139,9 @@ def test_a_snapshot_keeps_the_proof_and_the_tenant_signed(signed: Driver) -> Non
     assert list(loaded.state.walk([rows.Proof], 10)) == [(rows.Proof(1, b"proof"),)]
 
 
-def test_the_last_signed_peer_leaves_no_proof_and_an_unsigned_tenant(signed: Driver) -> None:
+def test_revoking_the_last_signed_peer_deletes_its_proof_and_makes_the_tenant_unsigned(
+    signed: Driver,
+) -> None:
     signed.done(commands.Revoke("a1", ORIGIN))
     assert not signed.machine.state.proofs
     signed.done(enrol("a2", 2, HOST))

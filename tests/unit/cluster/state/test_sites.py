@@ -22,6 +22,7 @@ from wgmap_cluster.policy import file
 from wgmap_cluster.policy.access import Access
 from wgmap_cluster.policy.groups import judged_spec, merged_verdict, pool_of
 from wgmap_cluster.state.commands import (
+    MAX_ENROLLED_WEIGHT,
     Command,
     DeletePeer,
     NewPeer,
@@ -78,7 +79,7 @@ def change(driver: Driver, name: str, *prefixes: str, **settings: int) -> Comman
 
 
 @pytest.mark.parametrize("end", [Revoke, DeletePeer])
-def test_the_end_of_a_device_frees_its_site(driver: Driver, end: type) -> None:
+def test_revoking_or_deleting_a_device_frees_its_site(driver: Driver, end: type) -> None:
     assert sites(driver) == [LAN]
     driver.done(end(name="branch", tenant=0, origin=ORIGIN))
     assert sites(driver) == []
@@ -143,7 +144,7 @@ def test_a_change_of_the_group_keeps_its_sites(driver: Driver) -> None:
     )
 
 
-def test_a_wider_pool_takes_a_site_in(driver: Driver) -> None:
+def test_a_site_inside_a_widened_pool_is_no_longer_listed_as_a_site(driver: Driver) -> None:
     driver.done(add(device("d", 11, "10.66.2.0/24")))
     driver.done(change(driver, "gw", "10.66.0.0/22"))
     assert sites(driver) == [LAN]
@@ -164,7 +165,7 @@ def test_a_site_moves_to_another_group_in_two_steps(driver: Driver) -> None:
         ("10.66.0.0/16", {POOL, "10.66.2.0/24"}),  # The group's own LAN is not for devices.
     ],
 )
-def test_a_wide_rule_is_one_flow_only_if_it_selects_nothing_but_sites(
+def test_an_acl_rule_for_a_wide_prefix_stays_one_flow_only_if_it_covers_only_sites(
     driver: Driver, selector: str, destinations: set[str]
 ) -> None:
     driver.done(add(device("d", 11, "192.168.2.0/24", "10.66.2.0/24", tags=("branch",))))
@@ -194,6 +195,24 @@ def test_sites_count_towards_the_limit_of_mappings(driver: Driver, is_held: bool
     driver.done(DeletePeer(name="d", tenant=0, origin=ORIGIN))
 
 
+def test_a_tenants_batch_adds_sites_to_a_limited_number_of_large_groups() -> None:
+    driver = Driver()
+    driver.done(set_tenant(7, "10.64.0.0/10"))
+    devices = []
+    for number in range(1, MAX_ENROLLED_WEIGHT // 60 + 2):
+        networks = (f"10.{70 + each}.{number}.0/24" for each in range(58))
+        settings = replace(GATEWAY, gateway_key=key(1000 + number))
+        driver.done(
+            add(group(f"g{number}", f"10.66.{number}.0/24", *networks, settings=settings, tenant=7))
+        )
+        router = device(f"d{number}", 2000 + number, f"10.67.{number}.0/24", tenant=7)
+        devices.append(replace(router, spec=replace(router.spec, group=number)))
+    person = PersonId("eve", 7, driver.machine.state.tenants[7].first_audit)
+    eve = replace(ORIGIN, author=Author.TENANT, role=Role.OPERATE, person=person)
+    assert "a batch may add sites" in refusal(driver, replace(add(*devices), origin=eve))
+    driver.done(replace(add(*devices[:10]), origin=eve))
+
+
 @pytest.mark.parametrize("end", [Revoke, DeletePeer])
 def test_a_tenant_neither_adds_nor_frees_a_site_of_a_locked_group(end: type) -> None:
     driver = Driver()
@@ -219,19 +238,39 @@ def test_a_tenant_neither_adds_nor_frees_a_site_of_a_locked_group(end: type) -> 
     driver.done(grow)
 
 
-@pytest.mark.parametrize("piece_bytes", [ROWS_BYTES, 200], ids=["together", "apart"])
-@pytest.mark.parametrize("revoked", [[], ["branch"]])
-def test_a_restore_keeps_a_site_unless_it_revokes_the_device(
-    driver: Driver, revoked: list[str], piece_bytes: int
-) -> None:
+def restore(driver: Driver, revoked: list[str], chunk_bytes: int) -> Driver:
+    """Return a new cluster into which a backup of this one was restored."""
     state = driver.machine.state
     converter = RowConverter(0.0, revoked)
     rows = [row for kind in KEPT for row in state.tables[table_of(kind)].values()]
-    pieces = [*pack(converter.convert(rows), ROWS_BYTES), *pack(converter.finish(), piece_bytes)]
+    chunks = [*pack(converter.convert(rows), ROWS_BYTES), *pack(converter.finish(), chunk_bytes)]
     restored = Driver()
     digest = bytes(32)
     restored.done(RestoreBegin(digest, state.cluster.control_prefix, ORIGIN))
-    for number, piece in enumerate(pieces, 1):
-        restored.done(RestoreRows(digest, number, piece))
-    restored.done(RestoreEnd(digest, len(pieces), "", ORIGIN))
+    for number, chunk in enumerate(chunks, 1):
+        restored.done(RestoreRows(digest, number, chunk))
+    restored.done(RestoreEnd(digest, len(chunks), "", ORIGIN))
+    return restored
+
+
+@pytest.mark.parametrize("chunk_bytes", [ROWS_BYTES, 200], ids=["together", "apart"])
+@pytest.mark.parametrize("revoked", [[], ["branch"]])
+def test_a_restore_keeps_a_site_unless_it_revokes_the_device(
+    driver: Driver, revoked: list[str], chunk_bytes: int
+) -> None:
+    restored = restore(driver, revoked, chunk_bytes)
     assert sites(restored) == ([] if revoked else [LAN])
+
+
+@pytest.mark.parametrize("chunk_bytes", [ROWS_BYTES, 200], ids=["together", "apart"])
+@pytest.mark.parametrize("change", ["a host takes the LAN", "the overlay loses the LAN"])
+def test_backups_stay_restorable_after_a_restore_has_revoked_the_group_of_a_site(
+    driver: Driver, change: str, chunk_bytes: int
+) -> None:
+    restored = restore(driver, ["gw"], chunk_bytes)
+    if change == "a host takes the LAN":
+        restored.done(add(new("successor", 3, LAN)))
+    else:
+        restored.done(set_tenant(0, "10.66.0.0/16", "192.168.8.0/24", "192.0.2.0/24", "fd66::/48"))
+    peers = restore(restored, [], chunk_bytes).machine.state.peers
+    assert peers.keys() == restored.machine.state.peers.keys()

@@ -79,7 +79,9 @@ def attempt(driver: Driver, name: str) -> Command:
 
 
 @pytest.mark.parametrize("name", ATTEMPTS)
-def test_a_tenant_cannot_get_round_the_suspension_of_a_peer(driver: Driver, name: str) -> None:
+def test_a_tenant_cannot_bypass_the_cluster_operators_suspension_of_a_peer(
+    driver: Driver, name: str
+) -> None:
     for origin in (TENANT, ORIGIN, TENANT):  # It gains nothing by being the first or the last.
         driver.done(SetSuspended("shop", ACME, True, origin))
     assert driver.refused(attempt(driver, name)) is Reason.LOCKED
@@ -89,21 +91,25 @@ def test_a_tenant_cannot_get_round_the_suspension_of_a_peer(driver: Driver, name
 
 
 @pytest.mark.parametrize("name", ATTEMPTS)
-def test_a_suspended_tenant_changes_nothing(driver: Driver, name: str) -> None:
+def test_a_suspended_tenants_commands_are_refused_until_it_is_resumed(
+    driver: Driver, name: str
+) -> None:
     driver.done(SUSPEND)
     assert driver.refused(attempt(driver, name)) is Reason.TENANT_SUSPENDED
     driver.done(RESUME)
     driver.done(attempt(driver, name))
 
 
-def test_a_full_tenant_prevents_no_suspension(driver: Driver) -> None:
+def test_a_tenant_over_its_memory_quota_and_its_peers_can_still_be_suspended(
+    driver: Driver,
+) -> None:
     driver.done(SetSuspended("shop", ACME, True, TENANT))
     driver.done(set_tenant(ACME, max_bytes=1))
     assert driver.apply(SetSuspended("shop", ACME, True, ORIGIN)) == Done(1)
     assert driver.apply(SUSPEND) == Done(1)
 
 
-def test_a_suspension_is_one_flag_that_ends_registrations(driver: Driver) -> None:
+def test_suspending_a_tenant_rewrites_no_peer_and_refuses_its_registrations(driver: Driver) -> None:
     driver.done(SUSPEND)
     assert list(map(type, driver.changed())) == [Tenant, Audit, Cluster, Event]
     assert (driver.apply(SUSPEND), driver.changed()) == (Done(0), [])

@@ -101,11 +101,13 @@ def test_a_new_tenant_gets_a_number_that_none_was_given_before(driver: Driver) -
         (enrol("a", 1, "10.67.0.1/32", tenant=ACME), Reason.PREFIX_RESERVED),
     ],
 )
-def test_what_tenants_refuse(driver: Driver, command: SetTenant, reason: Reason) -> None:
+def test_invalid_tenant_commands_are_refused_with_the_matching_reason(
+    driver: Driver, command: SetTenant, reason: Reason
+) -> None:
     assert driver.refused(command) is reason
 
 
-def test_an_overlay_strands_neither_a_peer_nor_the_pool(driver: Driver) -> None:
+def test_an_overlay_that_would_exclude_a_peer_or_the_pool_is_refused(driver: Driver) -> None:
     driver.done(enrol("a", 1, "10.66.1.1/32", tenant=ACME))
     driver.done(enrol("a", 2, "10.66.9.1/32"))
     assert driver.refused(set_tenant(ACME, "10.66.2.0/24")) is Reason.IN_USE
@@ -122,7 +124,9 @@ def test_tenants_and_tokens_are_limited(driver: Driver, monkeypatch: pytest.Monk
     assert driver.refused(CreateToken(replace(TOKEN, name="other"), ORIGIN)) is Reason.LIMIT
 
 
-def test_the_limit_on_peers_holds_on_every_way_in(driver: Driver) -> None:
+def test_a_tenants_peer_limit_applies_to_enrolments_invitations_joins_and_moves(
+    driver: Driver,
+) -> None:
     driver.done(set_tenant(ACME, max_peers=1))
     driver.done(invite(1))
     batch = (new("a", 1, tenant=ACME), new("b", 2, tenant=ACME))
@@ -137,7 +141,9 @@ def test_the_limit_on_peers_holds_on_every_way_in(driver: Driver) -> None:
     driver.done(join)
 
 
-def test_a_deleted_tenant_leaves_nothing_to_the_next_of_its_number(driver: Driver) -> None:
+def test_a_new_tenant_inherits_no_rows_from_a_deleted_tenant_with_the_same_number(
+    driver: Driver,
+) -> None:
     state = driver.machine.state
     driver.done(CreateToken(TOKEN, ORIGIN))
     driver.done(invite(1))
@@ -169,7 +175,7 @@ def test_a_name_is_unique_in_its_tenant_whatever_the_case(driver: Driver) -> Non
     assert [peer.name for peer in state.peers.values()] == ["wEb"]
 
 
-def test_no_refusal_tells_of_the_peer_of_another_tenant(driver: Driver) -> None:
+def test_a_key_conflict_error_reveals_nothing_about_another_tenants_peer(driver: Driver) -> None:
     for number in (1, 2, 3):
         driver.done(enrol(f"secret{number}", number))
     driver.done(Revoke("secret2", ORIGIN))

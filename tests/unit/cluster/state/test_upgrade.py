@@ -43,7 +43,7 @@ def entry_with_an_unknown_author() -> bytes:
     ],
     ids=["a later version", "empty", "a command", "an unknown value", "a higher base"],
 )
-def test_a_server_stops_at_an_entry_that_it_cannot_follow(
+def test_a_server_stops_at_a_log_entry_that_it_cannot_apply(
     make_entry: Callable[[], bytes], reason: str
 ) -> None:
     machine = Driver().machine
@@ -63,7 +63,7 @@ class Later(commands.Command, frozen=True, tag=4):
     why: str = ""
 
 
-def test_a_field_that_came_later_stops_old_servers_only_where_it_is_given() -> None:
+def test_old_servers_reject_a_command_with_a_newer_field_only_if_that_field_is_set() -> None:
     with later_release(Later, "why"):
         plain = encode(Later("a1", ORIGIN, 7))
         with_field = encode(Later("a1", ORIGIN, 7, why="stolen"))
@@ -72,7 +72,9 @@ def test_a_field_that_came_later_stops_old_servers_only_where_it_is_given() -> N
         commands.decode(with_field)
 
 
-def test_a_command_that_came_later_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_newer_command_type_is_encoded_with_its_format_version(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     assert encode(commands.Expire(1.0))[0] == 1
     monkeypatch.setattr(commands, "VERSION", 2)
     monkeypatch.setattr(commands.Expire, "SINCE", 2)
@@ -107,8 +109,8 @@ def mapping(private_address: bytes) -> rows.Mapping:
 
 
 def restore_rows(private_address: bytes) -> commands.Command:
-    [piece] = rows.pack([mapping(private_address)], 1000)
-    return commands.RestoreRows(bytes(32), 1, piece)
+    [chunk] = rows.pack([mapping(private_address)], 1000)
+    return commands.RestoreRows(bytes(32), 1, chunk)
 
 
 @pytest.mark.parametrize(
@@ -120,7 +122,7 @@ def restore_rows(private_address: bytes) -> commands.Command:
     ],
     ids=["Enrol", "Register", "RestoreRows"],
 )
-def test_a_later_field_of_a_nested_struct_stops_old_servers_only_where_it_is_given(
+def test_old_servers_reject_a_newer_field_of_a_nested_struct_only_if_that_field_is_set(
     struct: type, field: str, unused: commands.Command, used: commands.Command
 ) -> None:
     with later_release(struct, field):
@@ -166,7 +168,9 @@ def _status(name: str, reads: int | None) -> MemberStatus:
 
 
 @pytest.mark.parametrize("reads", [1, None])
-def test_a_new_command_waits_for_the_last_server(reads: int | None) -> None:
+def test_a_server_counts_as_outdated_until_it_reports_the_new_format_version(
+    reads: int | None,
+) -> None:
     others = {"ms2": _status("ms2", 2), "ms3": _status("ms3", reads)}
     log = ClusterLog(Machine())
     log.others = others
@@ -175,7 +179,7 @@ def test_a_new_command_waits_for_the_last_server(reads: int | None) -> None:
     assert outdated_servers(log, 2) == []
 
 
-def test_an_old_command_whose_rows_use_a_later_field_waits_for_the_last_server() -> None:
+def test_a_command_whose_rows_use_a_newer_field_is_refused_until_all_servers_upgrade() -> None:
     machine = Driver().machine
     command = encode(commands.Note("note", "", "", ORIGIN, tenant=0))
     with later_release(rows.Audit, "tenant_name"):

@@ -34,7 +34,9 @@ def totals(driver: Driver) -> Traffic:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_reports_may_be_repeated_and_reordered_across_reboots(driver: Driver, seed: int) -> None:
+def test_repeated_and_reordered_usage_reports_count_each_byte_once_across_reboots(
+    driver: Driver, seed: int
+) -> None:
     reports = 2 * [
         report(seat, epoch, count)
         for seat in (1, 2)
@@ -50,7 +52,9 @@ def test_reports_may_be_repeated_and_reordered_across_reboots(driver: Driver, se
     assert history[-1] == 2 * 4 * 100
 
 
-def test_the_reboots_of_one_machine_do_not_displace_an_idle_one(driver: Driver) -> None:
+def test_frequent_reboots_of_a_machine_do_not_evict_an_idle_machines_counters(
+    driver: Driver,
+) -> None:
     driver.done(report(2, 0, 1000))
     for epoch in range(200):
         driver.done(report(1, epoch, 1))
@@ -74,10 +78,10 @@ def test_after_a_restore_a_machine_adds_only_what_the_backup_lacks(driver: Drive
     state = driver.machine.state
     frames = backup.read(backup.write(state, 1, "", "ms1", None))
     rows = [row for frame in frames if isinstance(frame, backup.Rows) for row in frame.rows()]
-    [piece] = pack(backup.RowConverter(0.0, ()).convert(rows), backup.ROWS_BYTES)
+    [chunk] = pack(backup.RowConverter(0.0, ()).convert(rows), backup.ROWS_BYTES)
     restored = Driver()
     restored.done(commands.RestoreBegin(bytes(32), state.cluster.control_prefix, ORIGIN))
-    restored.done(commands.RestoreRows(bytes(32), 1, piece))
+    restored.done(commands.RestoreRows(bytes(32), 1, chunk))
     restored.done(commands.RestoreEnd(bytes(32), 1, "", ORIGIN))
     restored.done(report(1, 1, 130))
     assert totals(restored) == Traffic(135)
@@ -126,14 +130,18 @@ def test_a_first_reading_is_bounded_by_the_time_since_the_placement(placed: Driv
     assert counts(placed, DAY_S, 0, most)
 
 
-def test_many_readings_in_new_epochs_add_no_more_than_one_link(placed: Driver) -> None:
+def test_readings_with_many_new_epochs_add_no_more_bytes_than_the_line_rate_allows(
+    placed: Driver,
+) -> None:
     assert counts(placed, DAY_S, 0, 1)
     for step in range(1, 200):
         counts(placed, DAY_S + step // 10, step, 10 * LINK)
     assert 0 < totals(placed).gateway_in - 1 <= LINK * (20 + usage.SLACK_S)
 
 
-def test_a_full_link_counts_after_an_outage_a_reboot_and_the_other_seat(placed: Driver) -> None:
+def test_line_rate_traffic_is_counted_after_an_outage_a_reboot_or_the_other_seats_report(
+    placed: Driver,
+) -> None:
     assert counts(placed, 30, 0, LINK * 30)
     assert counts(placed, DAY_S, 0, 1, seat=2)
     assert counts(placed, DAY_S, 0, LINK * DAY_S)
@@ -141,7 +149,9 @@ def test_a_full_link_counts_after_an_outage_a_reboot_and_the_other_seat(placed: 
     assert totals(placed) == Traffic(LINK * 2 * DAY_S + 1)
 
 
-def test_a_thiefs_reading_only_delays_a_true_one(placed: Driver) -> None:
+def test_an_attackers_forged_reading_only_delays_the_counting_of_a_genuine_reading(
+    placed: Driver,
+) -> None:
     backlog = LINK * 3600
     assert counts(placed, DAY_S, 9, 1)
     assert not counts(placed, DAY_S + 30, 0, backlog)
@@ -153,7 +163,7 @@ def test_a_clock_that_was_far_ahead_does_not_stop_the_counting(placed: Driver) -
     assert counts(placed, 30, 0, 2)
 
 
-def test_a_reading_under_way_ends_with_its_token(placed: Driver) -> None:
+def test_an_in_flight_usage_reading_is_refused_once_its_token_is_revoked(placed: Driver) -> None:
     token = Token("edge-1", key(1), Role.GATEWAY, gateway="edge", seat=1)
     placed.done(commands.CreateToken(token, ORIGIN))
     origin = replace(ORIGIN, token=token.id)
@@ -171,7 +181,9 @@ def sample(driver: Driver, relay: RelayUsage, *counts: int) -> int:
     return totals(driver).relay_out
 
 
-def test_a_relay_counts_across_lost_entries_a_new_table_and_a_restart(driver: Driver) -> None:
+def test_relayed_bytes_are_counted_across_lost_entries_a_counter_reset_and_a_restart(
+    driver: Driver,
+) -> None:
     relay = RelayUsage()
     assert sample(driver, relay, 0, 60, 100) == 100
     assert sample(driver, relay, 110, 0, 20) == 130

@@ -1,4 +1,4 @@
-"""Both ends of a link over real sockets."""
+"""Both ends of the link between the replica and a responder, over real Unix sockets."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -28,7 +28,7 @@ NOTE = ResponderNote({"n" * 60_000: 1})
 
 
 class Pair:
-    """A connected link."""
+    """The replica's and the responder's ends of a connected link."""
 
     def __init__(self, replica: Responder, responder: Link[ToReplica, ToFollower]) -> None:
         self.replica = replica
@@ -45,7 +45,9 @@ async def pair(tmp_path: Path) -> AsyncIterator[Pair]:
         await pair.responder.close()
 
 
-async def test_messages_arrive_in_order_and_together(pair: Pair) -> None:
+async def test_messages_of_one_event_loop_iteration_arrive_in_order_as_one_batch(
+    pair: Pair,
+) -> None:
     rows = tuple(Tenant(number, (bytes(17),) * 5) for number in range(20_000))
     sent = (Frame(5, rows, begins=True), Frame(5, ends=True), Lease(9.5))
     pair.replica.send(*sent)
@@ -57,7 +59,9 @@ async def test_messages_arrive_in_order_and_together(pair: Pair) -> None:
     assert await pair.responder.receive() == both, "sent in one turn of the loop"
 
 
-async def test_who_does_not_read_costs_little_and_loses_nothing_that_was_taken(pair: Pair) -> None:
+async def test_a_stalled_reader_keeps_the_buffer_bounded_and_loses_no_accepted_message(
+    pair: Pair,
+) -> None:
     taken = 0
     while pair.responder.send(NOTE):
         taken += 1
@@ -71,7 +75,9 @@ async def test_who_does_not_read_costs_little_and_loses_nothing_that_was_taken(p
     assert await pair.replica.receive() == (Attach(1, b""),)
 
 
-async def test_the_end_of_the_other_side_is_an_end_of_file(pair: Pair) -> None:
+async def test_closing_one_end_raises_eof_or_a_connection_error_at_the_other_end(
+    pair: Pair,
+) -> None:
     waiting = asyncio.create_task(pair.responder.receive())
     await pair.replica.close()
     with pytest.raises((EOFError, ConnectionError)):
@@ -83,7 +89,7 @@ async def test_the_end_of_the_other_side_is_an_end_of_file(pair: Pair) -> None:
 @pytest.mark.parametrize(
     "data", [b"\0\0\0\3abc", b"\0\0\0\1\x80", (MAX_BATCH_BYTES + 1).to_bytes(4)], ids=repr
 )
-async def test_what_are_no_messages_is_refused(tmp_path: Path, data: bytes) -> None:
+async def test_malformed_data_on_the_link_raises_a_value_error(tmp_path: Path, data: bytes) -> None:
     async with listening(tmp_path) as came:
         _, writer = await asyncio.open_unix_connection(tmp_path / SOCKET_NAME)
         writer.write(data)
@@ -94,7 +100,9 @@ async def test_what_are_no_messages_is_refused(tmp_path: Path, data: bytes) -> N
         writer.close()
 
 
-async def test_it_waits_for_a_replica_at_a_path_of_any_length(tmp_path: Path) -> None:
+async def test_connect_retries_until_the_replica_listens_even_at_a_long_socket_path(
+    tmp_path: Path,
+) -> None:
     folder = tmp_path / ("d" * 120)
     folder.mkdir()
     connecting = asyncio.create_task(connect(folder / SOCKET_NAME))

@@ -7,7 +7,9 @@ from wgmap_cluster.state.rows import Peer
 from wgmap_cluster.stream.watch import follow
 
 
-async def test_everything_first_then_each_command_then_what_replaces_the_state() -> None:
+async def test_a_watcher_gets_each_change_and_must_resync_at_the_start_and_after_a_snapshot() -> (
+    None
+):
     driver = Driver()
     changes = follow(driver.machine)
     assert await anext(changes) is None
@@ -26,7 +28,7 @@ async def test_everything_first_then_each_command_then_what_replaces_the_state()
     assert await waiting is None
 
 
-async def test_from_a_known_index_nothing_is_left_out() -> None:
+async def test_a_watcher_starting_at_a_known_index_gets_the_next_entry_without_a_resync() -> None:
     driver = Driver()
     driver.done(enrol("a1", 1, "10.66.1.0/24"))
     change = await anext(follow(driver.machine, index=1))
@@ -34,7 +36,7 @@ async def test_from_a_known_index_nothing_is_left_out() -> None:
     assert change.index == 2
 
 
-async def test_a_reader_of_one_table_gets_its_rows_alone_and_together() -> None:
+async def test_a_watcher_of_one_table_gets_only_that_tables_rows_in_one_batch() -> None:
     driver = Driver()
     driver.done(enrol("a1", 1, "10.66.1.0/24"))
     driver.done(enrol("a2", 2, "10.66.2.0/24"))

@@ -16,11 +16,11 @@ from wgmap.config import load, parse
 from wgmap.daemon import systemd
 from wgmap.errors import ConfigError, ConflictError, WgmapError
 from wgmap.wg.keys import PrivateKey
-from wgmap_cluster import founding
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.interfaces.setup import control_tunnel, mesh_tunnel
 from wgmap_cluster.main import main
-from wgmap_cluster.state_dir import MESH_KEY, locked, make_keys
+from wgmap_cluster.runtime.state_dir import MESH_KEY, locked, make_keys
+from wgmap_cluster.setup import founding
 from wgmap_cluster.supervisor.supervisor import (
     RELOAD_RESULT_FILE,
     Supervisor,
@@ -31,7 +31,7 @@ from wgmap_cluster.supervisor.supervisor import (
 # ---------------------------------------------------------------------------------- parts
 
 
-def test_the_lock_is_held_once_and_free_afterwards(tmp_path: Path) -> None:
+def test_the_state_directory_lock_is_exclusive_and_released_afterwards(tmp_path: Path) -> None:
     state = tmp_path / "new" / "state"
     with locked(state):
         assert state.stat().st_mode & 0o777 == 0o700
@@ -41,7 +41,7 @@ def test_the_lock_is_held_once_and_free_afterwards(tmp_path: Path) -> None:
         pass
 
 
-def test_the_lock_is_not_inherited(tmp_path: Path) -> None:
+def test_child_processes_do_not_inherit_the_state_directory_lock(tmp_path: Path) -> None:
     with locked(tmp_path):
         lasting = subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE)
     with locked(tmp_path):
@@ -49,7 +49,7 @@ def test_the_lock_is_not_inherited(tmp_path: Path) -> None:
     lasting.communicate(b"\n")
 
 
-def test_a_state_directory_that_cannot_be_is_a_configuration_error(tmp_path: Path) -> None:
+def test_an_unusable_state_directory_is_a_configuration_error(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(ConfigError, match="file"), locked(tmp_path / "file" / "state"):
         pass
@@ -105,7 +105,7 @@ def test_the_lisp_port_cannot_be_relayed(tmp_path: Path) -> None:
         config(tmp_path, "[control]\nrelay_ports = [51820, 4342]")
 
 
-def test_a_state_that_does_not_fit_the_configuration_is_named(tmp_path: Path) -> None:
+def test_a_state_directory_that_contradicts_the_configuration_is_reported(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"belongs to no cluster.*wgmap-server init"):
         control_tunnel(config(tmp_path))
     found = founded(tmp_path)
@@ -137,7 +137,7 @@ def written(state: Path, text: str) -> Path:
     return path
 
 
-def test_what_the_processes_would_refuse_is_not_taken_over(tmp_path: Path) -> None:
+def test_a_reload_is_refused_for_a_missing_certificate_or_a_wrong_mesh_key(tmp_path: Path) -> None:
     found = founded(tmp_path)
     path = written(tmp_path, ADMIN.format(tmp_path / "none"))
     with pytest.raises(ConfigError, match=r"admin\.certificate"):
@@ -147,7 +147,7 @@ def test_what_the_processes_would_refuse_is_not_taken_over(tmp_path: Path) -> No
         check_reload(written(tmp_path, ""), found)
 
 
-def test_a_reload_signals_nobody_where_the_server_was_killed(
+def test_a_reload_sends_no_signal_to_the_stale_pid_of_a_killed_server(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The stale PID may belong to another process by now; here it is the test's own."""
@@ -164,7 +164,7 @@ def test_a_reload_signals_nobody_where_the_server_was_killed(
     assert not signals
 
 
-async def test_who_asks_during_a_reload_waits_for_the_next(tmp_path: Path) -> None:
+async def test_a_reload_request_during_a_reload_waits_for_the_next_reload(tmp_path: Path) -> None:
     """The file may have changed since the first reload began."""
     path = written(tmp_path, FREE)
     outcome = tmp_path / RELOAD_RESULT_FILE
@@ -195,7 +195,7 @@ async def test_who_asks_during_a_reload_waits_for_the_next(tmp_path: Path) -> No
 # -------------------------------------------------------------------------------- program
 
 
-def test_a_wrong_configuration_is_one_line_and_exit_code_2(
+def test_a_wrong_configuration_gives_a_one_line_error_and_exit_code_2(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     path = tmp_path / "server.toml"
@@ -211,7 +211,7 @@ def test_a_wrong_configuration_is_one_line_and_exit_code_2(
     assert "wgmap-server init" in capsys.readouterr().err
 
 
-def test_check_state_tells_what_is_there(
+def test_check_state_reports_an_empty_or_missing_state_directory(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["check-state", str(tmp_path)]) == 0

@@ -28,7 +28,7 @@ from wgmap_cluster.main import main as wgmap_server
 
 
 class Peer:
-    """An agent, as far as the map service sees it."""
+    """A minimal agent that only talks to the map service."""
 
     def __init__(self, server: Server, number: int) -> None:
         self.name = f"a{number}"
@@ -85,7 +85,7 @@ def server(tmp_path: Path) -> Iterator[Server]:
 
 
 @pytest.mark.slow
-def test_a_server_serves_survives_its_parts_and_keeps_what_it_acknowledged(
+def test_a_server_survives_the_death_of_its_processes_and_keeps_acknowledged_changes(
     server: Server, capsys: pytest.CaptureFixture[str]
 ) -> None:
     server.ready()

@@ -25,7 +25,7 @@ def server(tmp_path: Path) -> Iterator[Server]:
 
 
 @pytest.mark.slow
-def test_it_says_ready_when_it_answers_authoritatively(server: Server) -> None:
+def test_the_server_reports_ready_once_it_answers_authoritatively(server: Server) -> None:
     server.ready()
     pids = server.pids()
     assert pids["supervisor"] == server.process.pid
@@ -84,7 +84,9 @@ def test_no_child_outlives_a_supervisor_that_is_killed(server: Server) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_signal_ends_all_of_it_cleanly(server: Server, number: signal.Signals) -> None:
+def test_a_signal_stops_the_supervisor_and_all_children_cleanly(
+    server: Server, number: signal.Signals
+) -> None:
     server.ready()
     pids = server.pids()
     server.process.send_signal(number)
@@ -95,7 +97,7 @@ def test_a_signal_ends_all_of_it_cleanly(server: Server, number: signal.Signals)
 
 
 @pytest.mark.slow
-def test_a_child_that_does_not_listen_is_killed_in_the_end(server: Server) -> None:
+def test_a_child_that_ignores_sigterm_is_killed_after_a_timeout(server: Server) -> None:
     (server.state / "deaf").touch()
     server.ready()
     before = server.pids()
@@ -113,7 +115,7 @@ def test_a_child_that_does_not_listen_is_killed_in_the_end(server: Server) -> No
 @pytest.mark.parametrize(
     ("code", "text", "ends"), [(74, "disk or Raft log", 74), (2, "refuses", 2)]
 )
-def test_an_end_that_another_start_would_not_mend_ends_the_server(
+def test_a_child_failure_that_a_restart_cannot_fix_stops_the_server(
     server: Server, code: int, text: str, ends: int
 ) -> None:
     server.ready()
@@ -126,7 +128,7 @@ def test_an_end_that_another_start_would_not_mend_ends_the_server(
 
 
 @pytest.mark.slow
-def test_a_child_that_keeps_ending_is_started_ever_more_slowly(server: Server) -> None:
+def test_a_child_that_keeps_exiting_is_restarted_with_backoff(server: Server) -> None:
     server.ready()
     (server.state / "fail").write_text("1")
     kill(server.pids()["replica"])

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import errno
+import logging
 import os
 import shutil
 import signal
@@ -55,7 +56,27 @@ async def test_a_process_that_hangs_is_killed_and_started_again(
     assert not any(map(alive, pids))
 
 
-async def test_one_that_served_is_started_again_where_it_refuses_its_configuration(
+@pytest.mark.parametrize("level", [logging.INFO, logging.DEBUG])
+async def test_a_child_logs_debug_messages_only_if_the_supervisor_does(
+    level: int,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    capfd: pytest.CaptureFixture[str],
+) -> None:
+    monkeypatch.setenv("PYTHONPATH", TESTS, prepend=os.pathsep)
+    caplog.set_level(level, "wgmap")
+    child = Child("it", "support.fakes.debugging_child")
+    supervising = asyncio.create_task(child.supervise(lambda: None))
+    await eventually(child.ready.is_set)
+    supervising.cancel()
+    with contextlib.suppress(asyncio.CancelledError):
+        await supervising
+    logged = capfd.readouterr().err
+    assert "an event" in logged
+    assert ("a detail" in logged) == (level == logging.DEBUG)
+
+
+async def test_a_once_ready_child_is_restarted_even_if_it_refuses_its_configuration(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A missing certificate must not stop the processes that serve agents."""
@@ -71,19 +92,19 @@ async def test_one_that_served_is_started_again_where_it_refuses_its_configurati
 
 
 @pytest.mark.slow
-async def test_one_that_served_is_started_again_when_the_machine_has_room(
+async def test_a_once_ready_child_is_restarted_when_memory_is_available_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """If a child was killed for lack of memory, there may be none yet for its replacement."""
     start = asyncio.create_subprocess_exec
     failures = [errno.ENOMEM]
 
-    async def start_if_there_is_room(*command: str, **options: Any) -> Process:
+    async def start_if_resources_allow(*command: str, **options: Any) -> Process:
         if failures:
             raise OSError(failures.pop(), "no memory")
         return await start(*command, **options)
 
-    monkeypatch.setattr(asyncio, "create_subprocess_exec", start_if_there_is_room)
+    monkeypatch.setattr(asyncio, "create_subprocess_exec", start_if_resources_allow)
     child = Child("it", "support.fakes.silent_child", "1")
     child._was_ever_ready = True
     keeping = asyncio.create_task(child.supervise(lambda: None))
@@ -95,7 +116,7 @@ async def test_one_that_served_is_started_again_when_the_machine_has_room(
 
 
 @pytest.mark.slow
-async def test_a_child_that_lives_is_left_alone(server: Server) -> None:
+async def test_a_child_that_sends_heartbeats_is_not_killed(server: Server) -> None:
     """The real responder sends heartbeats, so it outlives the watchdog's timeout."""
     server.ready()
     responder = Path(f"/proc/{server.pids()['responder']}")
@@ -144,7 +165,7 @@ def test_a_reload_restarts_the_children_and_answers_meanwhile(
         ("insecure_listen", 'interface = "wgm-x"\ninsecure_listen', "control: changed"),
     ],
 )
-def test_a_reload_of_what_cannot_be_taken_over_changes_nothing(
+def test_a_reload_of_settings_that_cannot_be_applied_changes_nothing(
     server: Server, old: str, new: str, what: str
 ) -> None:
     server.ready()
@@ -157,7 +178,7 @@ def test_a_reload_of_what_cannot_be_taken_over_changes_nothing(
 
 
 @pytest.mark.slow
-def test_a_signal_with_a_broken_file_changes_nothing(server: Server) -> None:
+def test_sighup_with_an_invalid_configuration_changes_nothing(server: Server) -> None:
     server.ready()
     before = server.pids()
     server.config.write_text("no TOML")
@@ -167,7 +188,7 @@ def test_a_signal_with_a_broken_file_changes_nothing(server: Server) -> None:
 
 
 @pytest.mark.slow
-def test_a_reload_without_a_server_says_so(server: Server) -> None:
+def test_a_reload_without_a_running_server_is_an_error(server: Server) -> None:
     server.ready()
     server.process.send_signal(signal.SIGTERM)
     server.wait()

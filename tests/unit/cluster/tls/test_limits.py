@@ -1,4 +1,4 @@
-"""Which connections of the TLS listener may stay, when there are too many or they are silent."""
+"""The TLS listener's connection limits: eviction, timeouts and rate limits."""
 
 import socket
 from collections.abc import Iterator
@@ -10,7 +10,7 @@ from zlib import crc32
 import pytest
 
 from wgmap.addresses import Endpoint
-from wgmap_cluster.acceptor import AUTH_TIMEOUT_S
+from wgmap_cluster.listeners.acceptor import AUTH_TIMEOUT_S
 from wgmap_cluster.stream.link_owners import Owner
 from wgmap_cluster.tls.connections import (
     CONNECTION_RATE,
@@ -42,7 +42,7 @@ class Clients:
         return connection
 
     def with_key(self, source: bytes, tenant: int | None = 0, tunnel: int = 0) -> Connection:
-        """Return a connection that WireGuard has answered, and that a tenant may claim."""
+        """Return a connection that WireGuard has authenticated, and that a tenant may claim."""
         connection = self.anonymous(source)
         self.limits.on_wireguard_answer(0.0, connection)
         if tenant is not None:
@@ -62,7 +62,7 @@ def are_open(*connections: Connection) -> list[bool]:
     return [not connection.has_ended for connection in connections]
 
 
-def test_a_flood_displaces_only_its_own_connections(clients: Clients) -> None:
+def test_a_connection_flood_evicts_only_its_own_connections(clients: Clients) -> None:
     admitted = clients.with_key(b"flood")
     newcomer = clients.anonymous(b"other")
     flood = [clients.anonymous(b"flood") for _ in range(20)]
@@ -70,7 +70,7 @@ def test_a_flood_displaces_only_its_own_connections(clients: Clients) -> None:
     assert are_open(*flood) == [False] * 17 + [True] * 3
 
 
-def test_a_second_connection_of_a_source_displaces_no_other_sources_only_one(
+def test_a_second_connection_of_a_source_does_not_evict_the_only_one_of_another_source(
     clients: Clients,
 ) -> None:
     others = [clients.anonymous(source) for source in (b"a", b"b", b"c")]
@@ -78,7 +78,7 @@ def test_a_second_connection_of_a_source_displaces_no_other_sources_only_one(
     assert are_open(*others, *flood) == [True, True, True, False, True]
 
 
-def test_a_peer_with_many_links_gives_way_down_to_a_fair_share(clients: Clients) -> None:
+def test_a_peer_with_many_links_is_evicted_down_to_a_fair_share(clients: Clients) -> None:
     greedy = [clients.with_key(b"greedy") for _ in range(POOL_SIZE + 1)]
     assert are_open(*greedy) == [True, True, True, True, False]
     others = [clients.with_key(source) for source in (b"a", b"b", b"c", b"d")]
@@ -86,33 +86,33 @@ def test_a_peer_with_many_links_gives_way_down_to_a_fair_share(clients: Clients)
     assert are_open(*others) == [True, True, True, False]
 
 
-def test_a_tenant_with_many_sources_gets_a_quarter_of_the_places(clients: Clients) -> None:
+def test_a_tenant_with_many_sources_gets_a_quarter_of_the_connections(clients: Clients) -> None:
     greedy = [clients.with_key(bytes([number]), tenant=7) for number in range(POOL_SIZE)]
     assert are_open(*greedy) == [True, False, False, False]
     assert are_open(clients.with_key(b"a", tenant=8), clients.with_key(b"b")) == [True, True]
 
 
-def test_one_key_holds_one_place_of_its_tenant(clients: Clients) -> None:
+def test_one_key_counts_as_one_connection_in_its_tenants_quota(clients: Clients) -> None:
     clients.limits = Connections(max_admitted=8)  # two places for a tenant
     *_, newest = (clients.with_key(b"greedy", tenant=7, tunnel=1) for _ in range(10))
     assert are_open(newest, clients.with_key(b"neighbour", tenant=7)) == [True, True]
 
 
-def test_links_that_are_no_peers_endpoint_displace_only_each_other(clients: Clients) -> None:
+def test_unclaimed_links_evict_only_each_other(clients: Clients) -> None:
     office = [clients.with_key(b"office") for _ in range(2)]
     for number in range(10):
         clients.with_key(bytes([number]), tenant=None)
     assert are_open(*office, clients.with_key(b"late")) == [True, True, True]
 
 
-def test_a_closed_connection_frees_its_place(clients: Clients) -> None:
+def test_a_closed_connection_frees_its_place_in_the_pool(clients: Clients) -> None:
     first, *_ = (clients.with_key(bytes([number])) for number in range(POOL_SIZE))
     assert are_open(clients.with_key(b"late")) == [False]
     first.close()
     assert are_open(clients.with_key(b"late")) == [True]
 
 
-def test_connections_end_unless_wireguard_answers_through_them(clients: Clients) -> None:
+def test_connections_time_out_unless_wireguard_answers_through_them(clients: Clients) -> None:
     connections = clients.anonymous(b"a"), clients.with_key(b"a"), clients.with_key(b"a")
     clients.limits.expire(AUTH_TIMEOUT_S - 1)
     assert are_open(*connections) == [True, True, True]
@@ -132,14 +132,16 @@ def test_a_source_that_connects_too_often_is_refused_before_tls(clients: Clients
     assert clients.try_connect(b"flood", now=1.0) is not None
 
 
-def test_a_neighbour_behind_the_same_nat_leaves_another_block_its_reserve(clients: Clients) -> None:
+def test_a_flood_behind_the_same_cgnat_leaves_another_port_block_its_reserve(
+    clients: Clients,
+) -> None:
     flood = [clients.try_connect(b"nat", port=port) for port in range(1024, 2048)]
     assert flood[-1] is None
     assert clients.try_connect(b"nat", port=2048) is not None
     assert clients.try_connect(b"nat", port=2049) is None
 
 
-def test_one_key_cannot_fill_the_free_places(
+def test_one_key_cannot_fill_the_connection_pool(
     clients: Clients, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("wgmap_cluster.tls.connections.MAX_UNCLAIMED", 2)

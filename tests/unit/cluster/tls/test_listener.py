@@ -23,8 +23,8 @@ from wgmap.net import tls_link
 from wgmap.net.wireguard_cookie import read_cookie, with_cookie
 from wgmap.protocol import nat_probe, search
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster import acceptor
 from wgmap_cluster.config import ControlSection
+from wgmap_cluster.listeners import acceptor
 from wgmap_cluster.stream import link_owners
 from wgmap_cluster.tls import certificate, connections
 from wgmap_cluster.tls.listener import Listener
@@ -118,7 +118,7 @@ async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
     monkeypatch.setattr(connections, "Connection", Recorded)
     async with AsyncExitStack() as stack:
         yield Site(stack, tmp_path)
-    # The listener's side of each connection closes in later turns of the loop.
+    # The listener's side of each connection closes in later iterations of the loop.
     await eventually(lambda: all(each.fileno() < 0 for each in accepted), "all sockets are closed")
 
 
@@ -142,7 +142,7 @@ async def assert_link_works(site: Site, host: str, address: Any) -> tuple[socket
     return device, sender
 
 
-async def test_a_link_carries_the_devices_messages_both_ways(site: Site) -> None:
+async def test_a_link_carries_wireguard_messages_in_both_directions(site: Site) -> None:
     await assert_link_works(site, "ms1.example", tls_link.LOOPBACK)
 
 
@@ -160,7 +160,9 @@ async def test_a_link_repeats_an_initiation_once_with_the_servers_cookie(site: S
     assert await receive(site.control) == (DATA, link)
 
 
-async def test_the_links_of_a_tenant_share_places_and_one_rate(site: Site, tmp_path: Path) -> None:
+async def test_the_links_of_a_tenant_share_one_connection_quota_and_one_rate_limit(
+    site: Site, tmp_path: Path
+) -> None:
     site.listener._connections._max_admitted = 8
     websockets = [await site.connect(f"127.0.0.{host}") for host in (2, 3, 4)]
     owners: list[tuple[Endpoint, link_owners.Owner]] = []
@@ -213,7 +215,7 @@ async def test_a_proxy_gets_the_name_and_its_password_appears_in_no_error(
     assert requests == ["CONNECT ms1.example:443", f"CONNECT ms1.example:{site.port}"]
 
 
-async def test_a_failed_link_says_why(site: Site) -> None:
+async def test_a_failed_link_reports_the_reason(site: Site) -> None:
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         port = closed.getsockname()[1]
@@ -223,7 +225,7 @@ async def test_a_failed_link_says_why(site: Site) -> None:
         await tls_link.run("ms1.example", None, 1, print, port=site.port, key=KEY)
 
 
-async def test_the_redirect_of_a_login_page_is_not_followed(site: Site) -> None:
+async def test_the_redirect_of_a_captive_portal_is_not_followed(site: Site) -> None:
     async def redirect(_: web.BaseRequest) -> web.Response:
         raise web.HTTPFound(f"https://127.0.0.1:{site.port}{tls_link.PATH}")
 
@@ -255,7 +257,7 @@ async def test_only_wireguard_reaches_the_control_port(site: Site, message: byte
         site.control.recv(65535)
 
 
-async def test_other_paths_are_refused(site: Site) -> None:
+async def test_other_http_paths_are_refused(site: Site) -> None:
     with pytest.raises(aiohttp.WSServerHandshakeError, match="404"):
         await site.connect(path="/v1/status")
 
@@ -270,13 +272,15 @@ async def test_each_link_has_its_own_address_at_the_control_port(site: Site) -> 
     assert len(set(seen)) == 3
 
 
-async def test_only_a_client_with_a_key_may_send_much(site: Site) -> None:
-    """A stranger can get a cookie reply. 1,000 messages are more than any credit."""
+async def test_only_an_authenticated_client_may_send_more_than_the_initial_credit(
+    site: Site,
+) -> None:
+    """A client without a key can get a cookie reply. 1,000 messages are more than any credit."""
     assert await site.count_passing(await site.connect_and_get(COOKIE_REPLY), 1000) <= 12
     assert await site.count_passing(await site.connect_and_get(RESPONSE), 1000) == 1000
 
 
-async def test_frames_without_messages_use_up_the_credit(
+async def test_empty_frames_use_up_the_byte_credit_of_a_connection(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connections, "ADMITTED_CREDIT_BYTES", 20_000)
@@ -289,7 +293,9 @@ async def test_frames_without_messages_use_up_the_credit(
     assert await has_ended(websocket)
 
 
-async def test_a_source_over_its_rate_waits_and_another_does_not(site: Site) -> None:
+async def test_a_source_over_its_rate_limit_is_delayed_and_another_source_is_not(
+    site: Site,
+) -> None:
     site.listener._message_limit = RateLimiter(1.0, 2)
     site.listener._reserves = RateLimiter(1.0, 0)
     flooder = await site.connect("127.0.0.2")
@@ -299,7 +305,7 @@ async def test_a_source_over_its_rate_waits_and_another_does_not(site: Site) -> 
     assert first == DATA
 
 
-async def test_a_block_of_ports_has_a_reserve_of_messages(site: Site) -> None:
+async def test_a_cgnat_port_block_has_a_reserve_beyond_its_sources_message_rate(site: Site) -> None:
     site.listener._message_limit = Mock(**{"debt_s.return_value": 0.0})
     site.listener._reserves = RateLimiter(0.001, 3)
     assert await site.count_passing(await site.connect(), 5) == 5
@@ -322,7 +328,7 @@ def test_an_operators_certificate_is_served_and_a_wrong_one_is_named(tmp_path: P
         certificate.make_context(control)
 
 
-async def test_a_link_that_waits_is_not_read_ahead(
+async def test_a_rate_limited_link_is_not_read_ahead(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     delay = AsyncMock()

@@ -1,4 +1,4 @@
-"""The reach of an intruder who has taken the TLS listener over."""
+"""The sandbox confines an attacker who has compromised the TLS listener."""
 
 import json
 import socket
@@ -54,7 +54,9 @@ print(json.dumps({name: is_refused(attack) for name, attack in attacks.items()})
 
 
 @pytest.mark.parametrize("is_inside", [True, False])
-def test_an_intruder_reaches_no_file_socket_or_process(tmp_path: Path, is_inside: bool) -> None:
+def test_a_compromised_listener_reaches_no_file_socket_or_process(
+    tmp_path: Path, is_inside: bool
+) -> None:
     (tmp_path / "control.key").touch(0o600)
     with (
         unix.listen(tmp_path / "admin.sock") as admin,

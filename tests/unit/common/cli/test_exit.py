@@ -23,7 +23,7 @@ sys.exit(finish("wgmap", work))
 """
 
 
-def test_a_reader_that_has_enough_is_no_failure() -> None:
+def test_a_closed_output_pipe_ends_the_program_quietly_with_exit_code_0() -> None:
     command = ["bash", "-c", 'set -o pipefail; "$0" -c "$1" | head -1', sys.executable, ENDLESS]
     ended = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
     assert (ended.returncode, ended.stdout, ended.stderr) == (0, "0\n", "")

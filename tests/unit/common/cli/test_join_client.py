@@ -1,4 +1,4 @@
-"""The answer to a join may be long: that to a server lists all others."""
+"""Reassembly of a long answer to a join: the answer to a map server lists all other servers."""
 
 import asyncio
 import socket
@@ -8,7 +8,7 @@ from wgmap.cli import join_client
 from wgmap.protocol.parts import Reassembly, split
 
 
-async def test_an_answer_is_put_together_among_the_parts_of_another() -> None:
+async def test_a_join_answer_is_reassembled_although_parts_of_another_are_interleaved() -> None:
     answer = b"ms1" * 2000
     host, servers = socket.socketpair(type=socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
     with host, servers:

@@ -14,7 +14,7 @@ from wgmap.daemon import collector
 
 
 class Node:
-    """A part of a cycle."""
+    """An object in a reference cycle."""
 
     other: "Node"
 
@@ -42,14 +42,14 @@ async def collecting(
         assert gc.isenabled(), "the interpreter collects again"
 
 
-async def test_a_cycle_that_is_new_is_collected() -> None:
+async def test_a_new_reference_cycle_is_collected() -> None:
     async with collecting():
         gone = weakref.ref(cycle())
         await eventually(lambda: gone() is None)
 
 
 @pytest.mark.slow
-async def test_a_cycle_that_lived_is_collected_only_when_the_process_has_grown(
+async def test_a_frozen_reference_cycle_is_collected_only_when_the_process_has_grown(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     blocks = 1000
@@ -70,7 +70,7 @@ async def test_a_cycle_that_lived_is_collected_only_when_the_process_has_grown(
         await eventually(lambda: gone() is None)
 
 
-async def test_what_is_much_is_collected_before_its_time() -> None:
+async def test_many_new_objects_trigger_a_collection_before_the_interval_ends() -> None:
     async with collecting(every_s=3600.0, max_new=1000):
         gone = weakref.ref(cycle())
         before = gc.get_freeze_count()
@@ -79,7 +79,7 @@ async def test_what_is_much_is_collected_before_its_time() -> None:
         await eventually(lambda: gc.get_freeze_count() > before + len(rows))
 
 
-async def test_what_is_little_waits_for_its_time() -> None:
+async def test_few_new_objects_are_not_collected_before_the_interval_ends() -> None:
     async with collecting(every_s=3600.0, max_new=1_000_000):
         gone = weakref.ref(cycle())
         for _ in range(5):
@@ -87,7 +87,7 @@ async def test_what_is_little_waits_for_its_time() -> None:
         assert gone() is not None
 
 
-async def test_what_its_last_reference_frees_is_free_at_once_though_it_lived() -> None:
+async def test_reference_counting_still_frees_a_frozen_object_at_once() -> None:
     async with collecting():
         row = Node()
         gone = weakref.ref(row)
@@ -97,7 +97,7 @@ async def test_what_its_last_reference_frees_is_free_at_once_though_it_lived() -
         assert gone() is None
 
 
-async def test_a_table_of_plain_values_does_not_become_new_again() -> None:
+async def test_a_dict_of_plain_values_stays_tracked_by_the_garbage_collector() -> None:
     """A dict that a collection untracks is new at the next insertion, and is walked once more."""
     async with collecting():
         table = {(int("1000"), "key"): 1}

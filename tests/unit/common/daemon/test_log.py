@@ -23,7 +23,7 @@ def test_one_event_is_one_line_of_key_and_value(monkeypatch: pytest.MonkeyPatch)
     assert "wgmap-server[" in line
 
 
-def test_a_file_is_emptied_at_its_limit(tmp_path: Path) -> None:
+def test_a_log_file_is_truncated_at_its_size_limit(tmp_path: Path) -> None:
     path = tmp_path / "agent.log"
     with path.open("w") as file:
         log.setup("wgmap-agent", stream=file, max_bytes=1000)
@@ -34,7 +34,9 @@ def test_a_file_is_emptied_at_its_limit(tmp_path: Path) -> None:
     assert "\0" not in path.read_text()
 
 
-def test_under_journald_the_priority_leads_and_no_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_under_journald_a_line_starts_with_its_priority_and_has_no_timestamp(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setenv("JOURNAL_STREAM", "8:123")
     stream = io.StringIO()
     log.setup("wgmap-server", stream=stream)
@@ -43,7 +45,7 @@ def test_under_journald_the_priority_leads_and_no_time(monkeypatch: pytest.Monke
     assert lines(stream) == ["<4>raft: leader lost", "<3>raft: disk full"]
 
 
-def test_secrets_are_not_written() -> None:
+def test_private_keys_and_raw_bytes_are_not_logged() -> None:
     private = PrivateKey.generate()
     text = log.render("made", {"private": private, "raw": private.reveal(), "key": private.public})
     assert private.encode() not in text
@@ -51,7 +53,7 @@ def test_secrets_are_not_written() -> None:
     assert str(private.public) in text
 
 
-def test_debug_only_when_verbose_and_long_values_are_cut() -> None:
+def test_debug_events_are_logged_only_when_verbose_and_long_values_are_truncated() -> None:
     stream = io.StringIO()
     log.setup("x", stream=stream)
     log.Log("a").debug("hidden")

@@ -33,7 +33,7 @@ def parsed(page: bytes) -> dict[str, Metric]:
     return {family.name: family for family in text_string_to_metric_families(page.decode())}
 
 
-def test_names_and_kinds_follow_the_conventions() -> None:
+def test_metric_names_and_types_follow_the_prometheus_conventions() -> None:
     families = parsed(render(from_counters("wgmap_agent", CATALOGUE, COUNTERS)))
     kinds = {name: family.type for name, family in families.items()}
     assert kinds == {
@@ -51,14 +51,14 @@ def test_names_and_kinds_follow_the_conventions() -> None:
     assert all(family.documentation for family in families.values())
 
 
-def test_labels_and_unknown_values() -> None:
+def test_label_values_are_escaped_and_unknown_gauge_values_are_omitted() -> None:
     page = render([gauge("wgmap_rtt_seconds", "Round trip.", {'a"\\\n': 0.5, "b": None}, "server")])
     [sample] = parsed(page)["wgmap_rtt_seconds"].samples
     assert sample.labels == {"server": 'a"\\\n'}
     assert sample.value == 0.5
 
 
-def test_a_histogram_adds_up() -> None:
+def test_a_histogram_exports_cumulative_buckets_with_count_and_sum() -> None:
     durations = Histogram((0.1, 1.0))
     for value in (0.05, 0.1, 0.5, 7.0):
         durations.observe(value)
@@ -78,7 +78,7 @@ def test_a_histogram_without_observations_has_a_count_of_zero() -> None:
         assert quantile(buckets, 0.5) is None
 
 
-def test_quantiles_between_two_snapshots() -> None:
+def test_quantiles_are_computed_from_the_increase_between_two_histogram_snapshots() -> None:
     durations = Histogram((0.1, 1.0))
     empty = durations.snapshot()
     for seconds in (0.05, 0.05, 0.05):
@@ -93,7 +93,7 @@ def test_quantiles_between_two_snapshots() -> None:
     assert increase(before, empty) == empty, "a restarted process counts from zero"
 
 
-def test_where_to_listen() -> None:
+def test_the_listen_setting_accepts_only_a_socket_path_or_an_address_with_a_port() -> None:
     adapter: TypeAdapter[object] = TypeAdapter(ListenField)
     assert adapter.validate_python("/run/m.sock") == Path("/run/m.sock")
     assert adapter.validate_python("[::1]:9100") == Endpoint.parse("[::1]:9100")
@@ -116,7 +116,7 @@ async def ask(path: Path, request: bytes) -> bytes:
         writer.close()
 
 
-async def test_it_is_served_on_a_unix_socket(tmp_path: Path) -> None:
+async def test_metrics_are_served_on_a_unix_socket(tmp_path: Path) -> None:
     path = tmp_path / "m.sock"
     server = MetricsServer(path, page, lambda: WELL)
     await server.start()
@@ -137,7 +137,7 @@ async def test_it_is_served_on_a_unix_socket(tmp_path: Path) -> None:
     assert not path.exists()
 
 
-async def test_idle_clients_keep_nobody_out(tmp_path: Path) -> None:
+async def test_idle_connections_do_not_block_a_scrape(tmp_path: Path) -> None:
     path = tmp_path / "m.sock"
     server = MetricsServer(path, page, lambda: WELL)
     await server.start()
@@ -150,7 +150,7 @@ async def test_idle_clients_keep_nobody_out(tmp_path: Path) -> None:
         await server.stop()
 
 
-async def test_scrapes_beyond_their_share_of_time_get_the_last_page(
+async def test_scrapes_beyond_the_cpu_budget_get_the_cached_page(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     slow_page = Mock(side_effect=page)
@@ -166,7 +166,7 @@ async def test_scrapes_beyond_their_share_of_time_get_the_last_page(
     assert len(answers) == 1
 
 
-def test_probes_beyond_their_share_of_time_get_the_last_answer(
+def test_health_probes_beyond_the_cpu_budget_get_the_cached_response(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     slow_check = Mock(return_value=WELL)
@@ -177,7 +177,7 @@ def test_probes_beyond_their_share_of_time_get_the_last_answer(
     assert len(answers) == 1
 
 
-async def test_health_says_what_is_wrong(tmp_path: Path) -> None:
+async def test_the_health_endpoint_returns_503_and_names_a_failing_check(tmp_path: Path) -> None:
     checks = {"registered": True, "map_server": True}
     path = tmp_path / "m.sock"
     server = MetricsServer(path, page, lambda: Health(checks))
@@ -196,7 +196,7 @@ async def test_health_says_what_is_wrong(tmp_path: Path) -> None:
         await server.stop()
 
 
-async def test_it_is_served_on_an_address_and_a_taken_one_is_reported() -> None:
+async def test_metrics_are_served_over_tcp_and_a_port_in_use_is_a_config_error() -> None:
     busy = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0)
     port = busy.sockets[0].getsockname()[1]
     taken = Endpoint.parse(f"127.0.0.1:{port}")
@@ -217,7 +217,9 @@ async def test_it_is_served_on_an_address_and_a_taken_one_is_reported() -> None:
 
 
 @pytest.mark.parametrize("address", ["192.0.2.77", "[2001:db8::77]"])
-async def test_it_listens_at_an_address_that_comes_later(address: str) -> None:
+async def test_the_metrics_server_binds_to_an_address_that_is_not_configured_yet(
+    address: str,
+) -> None:
     """At boot there is no overlay address before the agent runs, and a DHCP client may be slow."""
     server = MetricsServer(Endpoint.parse(f"{address}:9342"), page, lambda: WELL)
     await server.start()

@@ -40,14 +40,16 @@ PROGRAM = """
 @pytest.mark.slow
 @pytest.mark.parametrize("again", ["", "cleaning", "closing"])
 @pytest.mark.parametrize("first", ["SIGTERM", "SIGINT"])
-def test_the_first_signal_ends_it_and_no_other_disturbs(first: str, again: str) -> None:
+def test_the_first_signal_stops_the_daemon_and_later_signals_are_ignored(
+    first: str, again: str
+) -> None:
     command = [sys.executable, "-c", dedent(PROGRAM), first, again]
     done = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
     assert (done.returncode, done.stderr) == (7, "")
 
 
-def test_asyncio_alone_complains_when_a_signal_finds_its_pipe_closed() -> None:
-    """This is the reason for ``ending``, which can be simplified once asyncio is fixed."""
+def test_stock_asyncio_logs_an_error_for_a_signal_after_its_wakeup_pipe_is_closed() -> None:
+    """``on_shutdown_signal`` exists for this, and can be simplified once asyncio is fixed."""
     program = dedent(PROGRAM).replace(
         "from wgmap.daemon.signals import on_shutdown_signal",
         "from contextlib import contextmanager\n"

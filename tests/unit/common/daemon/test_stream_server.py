@@ -21,7 +21,9 @@ async def answer(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     writer.write(ANSWER)
 
 
-async def test_a_long_answer_ends_without_an_error(tmp_path: Path) -> None:
+async def test_a_response_larger_than_the_socket_buffer_is_delivered_without_an_error(
+    tmp_path: Path,
+) -> None:
     """Such as the status of an agent with a thousand peers; an error here would end the agent."""
     served: list[asyncio.Task[None] | None] = []
 
@@ -38,7 +40,7 @@ async def test_a_long_answer_ends_without_an_error(tmp_path: Path) -> None:
     await server.close()
 
 
-async def test_a_client_that_does_not_take_its_answer_is_closed(
+async def test_a_client_that_does_not_read_its_response_is_disconnected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(stream_server, "CLOSE_TIMEOUT_S", 0.1)
@@ -53,7 +55,7 @@ async def test_a_client_that_does_not_take_its_answer_is_closed(
     await server.close()
 
 
-async def test_closing_with_a_client_logs_nothing(
+async def test_closing_the_server_with_a_connected_client_logs_nothing(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     server = StreamServer(answer, 1, 1024, Log("test"))
@@ -64,7 +66,7 @@ async def test_closing_with_a_client_logs_nothing(
     assert not caplog.records
 
 
-def test_a_process_too_busy_to_accept_clients_is_not_taken_for_a_dead_one(tmp_path: Path) -> None:
+def test_a_unix_socket_with_a_full_backlog_is_not_replaced_as_stale(tmp_path: Path) -> None:
     with unix.listen(tmp_path / "socket") as busy, socket.socket(socket.AF_UNIX) as client:
         busy.listen(0)
         client.connect(str(tmp_path / "socket"))

@@ -45,7 +45,7 @@ MAX_LINES = 5  # one a second
 
 
 @pytest.mark.parametrize("how", ["plain", "ours"])
-def test_it_is_reported_in_a_few_lines_and_all_are_served_in_the_end(
+def test_running_out_of_descriptors_logs_few_lines_and_all_clients_are_served_later(
     tmp_path: Path, how: str
 ) -> None:
     path = tmp_path / "socket"
@@ -69,11 +69,11 @@ def listener() -> Iterator[socket.socket]:
         yield listener
 
 
-async def test_a_cancelled_accept_takes_no_client(listener: socket.socket) -> None:
+async def test_a_cancelled_accept_does_not_drop_a_waiting_client(listener: socket.socket) -> None:
     accepting = asyncio.create_task(tcp_listener.accept(listener))
     await asyncio.wait([accepting], timeout=0.01)
     with socket.create_connection(listener.getsockname()) as client:
-        # This runs in the turn in which the loop finds the client, and before the socket's reader.
+        # This runs in the loop iteration that finds the client, before the socket's reader.
         asyncio.get_running_loop().call_soon(accepting.cancel)
         with pytest.raises(asyncio.CancelledError):
             await accepting
@@ -82,7 +82,9 @@ async def test_a_cancelled_accept_takes_no_client(listener: socket.socket) -> No
             assert source == client.getsockname()
 
 
-async def test_other_tasks_run_although_a_client_waits(listener: socket.socket) -> None:
+async def test_accept_yields_to_other_tasks_even_if_a_client_is_waiting(
+    listener: socket.socket,
+) -> None:
     has_run = asyncio.Event()
     with socket.create_connection(listener.getsockname()):
         asyncio.get_running_loop().call_soon(has_run.set)

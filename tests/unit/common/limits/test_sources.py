@@ -1,4 +1,4 @@
-"""The keys of senders that are known only by their addresses, and a limit on them."""
+"""Rate-limit keys for unauthenticated senders, and a two-level rate limit that uses them."""
 
 from ipaddress import ip_address
 
@@ -27,7 +27,9 @@ def test_a_source_is_an_ipv4_address_or_a_customers_ipv6_prefix(
 @pytest.mark.parametrize(
     ("prefix_length", "count"), [(SUBNET_PREFIX, 512), (CUSTOMER_PREFIX, 2), (SITE_PREFIX, 1)]
 )
-def test_a_level_joins_ipv6_subnets_but_no_ipv4_addresses(prefix_length: int, count: int) -> None:
+def test_a_shorter_prefix_length_aggregates_ipv6_sources_but_not_ipv4_sources(
+    prefix_length: int, count: int
+) -> None:
     for pattern, expected in (("2001:db8:0:{:x}::1", count), ("::ffff:c000:{:x}", 512)):
         addresses = (ip_address(pattern.format(number)) for number in range(512))
         assert len({source_of(address, prefix_length) for address in addresses}) == expected
@@ -40,7 +42,7 @@ def test_a_port_block_has_256_ports_of_one_source() -> None:
     assert source_of(nat, port=1024) != source_of(nat + 1, port=1024)
 
 
-def test_one_customer_cannot_use_up_the_limit_of_all() -> None:
+def test_one_customers_ipv6_subnets_cannot_exhaust_the_total_rate_limit() -> None:
     limit = Limit(each=(1.0, 4), total=(1.0, 16))
     subnets = [ip_address(f"2001:db8:0:{number:x}::1") for number in range(256)]
     assert sum(limit.allows(source_of(address), 0.0) for address in subnets) == 4

@@ -45,7 +45,7 @@ def passes(datagram: bytes, secret: bytes = SECRET, *, legacy_sha1: bool = True)
 
 @pytest.mark.parametrize(("algorithm", "length"), KINDS)
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda m: type(m).__name__)
-def test_signed_passes_and_every_change_is_seen(
+def test_a_signed_message_verifies_unless_a_byte_or_the_secret_differs(
     message: Authenticated, algorithm: int, length: int | None
 ) -> None:
     datagram = signed(message, algorithm, length)
@@ -61,19 +61,19 @@ def test_signed_passes_and_every_change_is_seen(
             continue  # no longer a valid message
 
 
-def test_type_is_covered() -> None:
+def test_the_mac_covers_the_message_type() -> None:
     for algorithm, length in KINDS:
         register = signed(MapRegister(7, (RECORD,), want_notify=False), algorithm, length)
         assert not passes(b"\x40" + register[1:])
 
 
-def test_xtr_id_is_not_covered() -> None:
+def test_the_mac_does_not_cover_the_xtr_id() -> None:
     datagram = signed(MapRegister(7, (RECORD,), xtr=XTR), AuthAlgorithm.HMAC_SHA256_128)
 
     assert passes(datagram[:-1] + b"\x01")
 
 
-def test_sha1_must_be_asked_for() -> None:
+def test_sha1_is_accepted_only_if_explicitly_enabled() -> None:
     datagram = signed(REGISTER, AuthAlgorithm.HMAC_SHA1)
 
     assert passes(datagram)
@@ -92,11 +92,13 @@ def test_sha1_must_be_asked_for() -> None:
     ],
     ids=str,
 )
-def test_other_kinds_never_pass(authentication: Authentication) -> None:
+def test_unsupported_algorithms_and_mac_lengths_never_verify(
+    authentication: Authentication,
+) -> None:
     assert not passes(encode(replace(REGISTER, authentication=authentication)))
 
 
-def test_answer_is_signed_in_the_kind_of_the_request() -> None:
+def test_a_reply_is_signed_with_the_key_id_and_mac_length_of_its_request() -> None:
     for algorithm, length in KINDS:
         register = decode(signed(REGISTER, algorithm, length))
         assert isinstance(register, MapRegister)
@@ -108,12 +110,14 @@ def test_answer_is_signed_in_the_kind_of_the_request() -> None:
 
 
 @pytest.mark.parametrize(("algorithm", "length"), [(0, None), (4, None), (1, 12), (2, 20), (3, 32)])
-def test_kinds_that_are_not_written(algorithm: int, length: int | None) -> None:
+def test_signing_with_an_unsupported_algorithm_or_length_raises_value_error(
+    algorithm: int, length: int | None
+) -> None:
     with pytest.raises(ValueError, match=f"algorithm {algorithm}"):
         signed(REGISTER, algorithm, length)
 
 
-def test_messages_without_authentication_are_not_signed() -> None:
+def test_signing_a_message_type_without_an_authentication_field_raises_value_error() -> None:
     for datagram in (b"", encode(MapReply(1, (RECORD,)))):
         with pytest.raises(ValueError, match="not a message that carries"):
             sign(datagram, 1, 2, SECRET)

@@ -79,7 +79,7 @@ CANNOT_BE_WRITTEN: dict[str, Message] = {
 
 
 @pytest.mark.parametrize("message", CANNOT_BE_WRITTEN.values(), ids=CANNOT_BE_WRITTEN)
-def test_value_that_cannot_be_written(message: Message) -> None:
+def test_encoding_a_value_that_does_not_fit_its_field_raises_value_error(message: Message) -> None:
     with pytest.raises(ValueError, match=r".") as caught:
         encode(message)
     assert not isinstance(caught.value, CodecError)
@@ -95,12 +95,12 @@ def test_largest_counts_round_trip() -> None:
         assert decode(encode(message)) == message
 
 
-def test_over_64_kib_is_refused_unread() -> None:
+def test_a_datagram_over_64_kib_is_rejected_without_parsing() -> None:
     with pytest.raises(CodecError, match="no datagram"):
         decode(bytes(MAX_DATAGRAM + 1))
 
 
-def test_many_nested_lists_are_refused_at_the_fourth() -> None:
+def test_afi_lists_nested_more_than_four_deep_are_rejected() -> None:
     node = b"\x00\x01" + ADDRESS.packed
     for _ in range(2000):
         node = b"\x40\x03\x00\x00\x01\x00" + len(node).to_bytes(2, "big") + node
@@ -111,7 +111,7 @@ def test_many_nested_lists_are_refused_at_the_fourth() -> None:
         decode(one_locator + bytes(6) + node)
 
 
-def test_an_afi_list_of_a_whole_datagram_is_refused() -> None:
+def test_a_locator_whose_afi_list_fills_a_whole_datagram_is_rejected() -> None:
     empties = bytes(2 * 30000)
     node = b"\x40\x03\x00\x00\x01\x00" + len(empties).to_bytes(2, "big") + empties
     head = encode(MapReply(1, (Record(EID),)))

@@ -107,14 +107,14 @@ MALFORMED = load("lisp.json", "malformed") + load("lisp-extra.json", "malformed"
 
 
 @pytest.mark.parametrize("vector", GOOD)
-def test_good_packet_means_what_it_should(vector: dict[str, Any]) -> None:
+def test_a_valid_packet_decodes_to_the_expected_fields(vector: dict[str, Any]) -> None:
     found = facts(decode(bytes.fromhex(vector["hex"])))
 
     assert {key: found.get(key) for key in vector["expect"]} == vector["expect"]
 
 
 @pytest.mark.parametrize("vector", GOOD)
-def test_good_packet_is_written_back(vector: dict[str, Any]) -> None:
+def test_a_valid_packet_is_re_encoded_to_its_canonical_bytes(vector: dict[str, Any]) -> None:
     data = bytes.fromhex(vector["hex"])
     canonical = bytes.fromhex(vector.get("canonical", vector["hex"]))
 
@@ -123,7 +123,9 @@ def test_good_packet_is_written_back(vector: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("vector", MALFORMED)
-def test_malformed_packet(vector: dict[str, Any]) -> None:
+def test_a_malformed_packet_is_rejected_or_tolerated_as_its_vector_says(
+    vector: dict[str, Any],
+) -> None:
     data = bytes.fromhex(vector["hex"])
     if vector["level"] == "codec":
         with pytest.raises(CodecError) as caught:
@@ -146,7 +148,7 @@ def test_signed_packet_verifies(vector: dict[str, Any]) -> None:
     assert auth.sign_like(data, message.authentication, SECRET) == data
 
 
-def test_flipped_mac_is_seen() -> None:
+def test_a_packet_with_a_flipped_mac_bit_fails_verification() -> None:
     (vector,) = (v.values[0] for v in MALFORMED if v.id == "bad-mac")
     data = bytes.fromhex(vector["hex"])
     message = decode(data)

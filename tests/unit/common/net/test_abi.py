@@ -13,5 +13,7 @@ from wgmap.net.abi import constants_of
         ("mips64", (0x800454CA, 0x800454CB, 31)),
     ],
 )
-def test_constants_match_the_headers(machine: str, expected: tuple[int, int, int]) -> None:
+def test_each_architectures_constants_match_the_linux_headers(
+    machine: str, expected: tuple[int, int, int]
+) -> None:
     assert constants_of(machine) == expected

@@ -14,7 +14,7 @@ from wgmap.net import sysctl
 from wgmap.net.iproute import Network
 
 
-async def test_an_interface_has_its_ipv6_address_on_a_host_without_ipv6(
+async def test_ipv6_is_enabled_on_an_interface_before_its_address_is_added(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As with ``net.ipv6.conf.default.disable_ipv6=1``: the kernel refuses it there (EACCES)."""
@@ -34,7 +34,9 @@ async def test_an_interface_has_its_ipv6_address_on_a_host_without_ipv6(
     assert found == ["0\n"]
 
 
-async def test_a_listing_that_was_interrupted_is_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_interrupted_netlink_dump_of_links_is_retried(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Links come and go all day where there are containers."""
     interruptions = [NetlinkDumpInterrupted(), NetlinkError(errno.EBUSY)]
 

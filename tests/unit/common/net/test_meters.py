@@ -8,7 +8,7 @@ from wgmap.limits.sources import CUSTOMER_PREFIX
 from wgmap.net.nftables.meters import Meters, Rate, Reserve, addresses
 
 
-def test_the_excess_of_one_sender_is_dropped_before_any_common_level() -> None:
+def test_the_per_sender_rate_limit_rule_precedes_the_shared_limits() -> None:
     meters = Meters()
     rules = meters.limit(
         "dns",

@@ -54,7 +54,7 @@ async def test_datagrams_come_in_order_with_their_source() -> None:
         assert receiver.counters.received == sender.counters.sent == 200
 
 
-async def test_a_flood_lets_others_have_their_turn() -> None:
+async def test_a_udp_flood_is_read_in_batches_so_that_other_tasks_run() -> None:
     inbox = Inbox()
     with endpoint(inbox, batch_size=10) as (_, address), endpoint(Inbox()) as (sender, _):
         for _ in range(100):
@@ -69,7 +69,7 @@ async def test_a_flood_lets_others_have_their_turn() -> None:
         assert turns >= 10
 
 
-async def test_the_longest_datagram_that_ip_carries_comes_whole() -> None:
+async def test_a_maximum_size_udp_datagram_is_received_untruncated() -> None:
     inbox = Inbox()
     with endpoint(inbox) as (_, address), endpoint(Inbox()) as (sender, _):
         assert sender.send(b"x" * 65_507, address)
@@ -77,13 +77,13 @@ async def test_the_longest_datagram_that_ip_carries_comes_whole() -> None:
         assert len(inbox.datagrams[0]) == 65_507
 
 
-async def test_what_cannot_be_sent_is_counted() -> None:
+async def test_a_datagram_that_cannot_be_sent_is_counted_as_dropped() -> None:
     with endpoint(Inbox()) as (sender, address):
         assert not sender.send(b"x" * 70_000, address)
         assert sender.counters.send_dropped == 1
 
 
-async def test_after_stop_nothing_is_delivered_until_start() -> None:
+async def test_a_stopped_endpoint_delivers_no_datagrams_until_it_is_started_again() -> None:
     inbox = Inbox()
     with endpoint(inbox) as (receiver, address), endpoint(Inbox()) as (sender, _):
         receiver.stop()
@@ -94,7 +94,7 @@ async def test_after_stop_nothing_is_delivered_until_start() -> None:
         await inbox.wait_for(1)
 
 
-def test_ipv6_and_a_taken_port() -> None:
+def test_binding_an_ipv6_port_that_is_in_use_raises_eaddrinuse() -> None:
     first = open_socket(LOOPBACK6, 0)
     assert first.family == socket.AF_INET6
     with pytest.raises(NetworkError, match=r"UDP socket \[::1\]:") as caught:
@@ -103,7 +103,9 @@ def test_ipv6_and_a_taken_port() -> None:
     first.close()
 
 
-def test_a_kernel_without_ipv6_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_error_on_a_kernel_without_ipv6_names_the_socket_and_the_cause(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """It was started with ``ipv6.disable=1``; control tunnels need it."""
 
     def refuse(*_: int) -> None:

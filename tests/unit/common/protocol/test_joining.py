@@ -28,7 +28,7 @@ SERVERS = tuple(
 INVITATION = Invitation(b"s" * 16, 1_800_000_000, 2, 0xFD77_676D_6170_0000, SERVERS)
 
 
-def test_an_invitation_is_one_word_that_terminals_may_break() -> None:
+def test_an_invitation_is_one_word_and_survives_inserted_line_breaks() -> None:
     word = INVITATION.write()
     assert re.fullmatch(r"wgmap1[A-Za-z0-9_-]{1,280}", word)
     assert read(f" {word[:80]}\n{word[80:]}\r\n") == INVITATION
@@ -37,14 +37,14 @@ def test_an_invitation_is_one_word_that_terminals_may_break() -> None:
     assert str(INVITATION.control_address(server)) == "fd77:676d:6170::2"
 
 
-def test_each_tunnel_has_a_key_of_its_own() -> None:
+def test_each_tunnel_of_an_invitation_has_its_own_derived_key() -> None:
     first, other = INVITATION.private_keys()
     assert first.public != other.public
     assert INVITATION.private_keys()[0].public == first.public
 
 
 @given(st.integers(6, 200), st.characters(codec="ascii", categories=("L", "N")))
-def test_a_damaged_invitation_is_none(position: int, letter: str) -> None:
+def test_a_damaged_invitation_is_rejected_as_incomplete(position: int, letter: str) -> None:
     word = INVITATION.write()
     position = min(position, len(word) - 2)
     damaged = word[:position] + letter + word[position + 1 :]
@@ -53,13 +53,15 @@ def test_a_damaged_invitation_is_none(position: int, letter: str) -> None:
             read(text)
 
 
-def test_something_else_is_no_invitation() -> None:
+def test_text_without_the_invitation_prefix_is_rejected() -> None:
     with pytest.raises(InvitationError, match="this is not an invitation: it does not start"):
         read("hello")
 
 
 @pytest.mark.parametrize("message", [Request(b"k" * 32, "web1"), Answer(Status.JOINED, "name = 1")])
-def test_messages_are_read_as_written_or_refused(message: Request | Answer) -> None:
+def test_join_messages_round_trip_and_invalid_ones_raise_value_error(
+    message: Request | Answer,
+) -> None:
     data = encode(message)
     assert data[0] >> 4 == 15, "RFC 9304: a shared extension message"
     assert decode(data, type(message)) == message
@@ -69,7 +71,9 @@ def test_messages_are_read_as_written_or_refused(message: Request | Answer) -> N
 
 
 @given(st.binary(max_size=40), st.sampled_from((b"", b"\x91" * 5000)))
-def test_whatever_follows_a_request_is_skipped_or_refused(rest: bytes, nested: bytes) -> None:
+def test_unknown_trailing_fields_of_a_join_request_are_skipped_or_rejected(
+    rest: bytes, nested: bytes
+) -> None:
     request = Request(b"k" * 32, "web1")
     data = encode(request)
     with suppress(ValueError):

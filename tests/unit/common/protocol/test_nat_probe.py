@@ -25,7 +25,9 @@ def answer(key: bytes, data: bytes, source: Endpoint, time: int) -> bytes | None
 
 
 @given(endpoints, st.integers(0, 2**64 - 1), st.binary(min_size=12, max_size=12))
-def test_the_agent_reads_what_the_server_saw(seen: Endpoint, time: int, nonce: bytes) -> None:
+def test_the_answer_to_a_probe_carries_the_source_endpoint_that_the_server_saw(
+    seen: Endpoint, time: int, nonce: bytes
+) -> None:
     reply = answer(KEY, probe(KEY, nonce), seen, time)
     assert reply is not None
     assert len(reply) <= len(probe(KEY, nonce)), "no amplification"
@@ -35,7 +37,7 @@ def test_the_agent_reads_what_the_server_saw(seen: Endpoint, time: int, nonce: b
     assert read(reply, nonce) == Reflection(Endpoint(address, seen.port), time, COOKIE)
 
 
-def test_the_bytes() -> None:
+def test_probe_and_answer_match_the_documented_wire_format() -> None:
     data = probe(KEY, NONCE)
     assert data.hex() == "e3000000" + NONCE.hex() + 32 * "0" + data[32:].hex()
     reply = answer(KEY, data, SEEN, 1)
@@ -48,7 +50,7 @@ def test_the_bytes() -> None:
 
 
 @pytest.mark.parametrize("at", range(48))
-def test_a_changed_probe_has_no_answer(at: int) -> None:
+def test_a_tampered_probe_is_not_answered(at: int) -> None:
     data = bytearray(probe(KEY, NONCE))
     data[at] ^= 1
     assert answer(KEY, bytes(data), SEEN, 1) is None
@@ -59,12 +61,12 @@ def test_a_probe_for_another_server_has_no_answer() -> None:
 
 
 @given(st.binary(max_size=60))
-def test_garbage_is_no_answer(data: bytes) -> None:
+def test_random_bytes_are_accepted_neither_as_a_probe_nor_as_an_answer(data: bytes) -> None:
     assert answer(KEY, data, SEEN, 1) is None
     assert read(data, NONCE) is None
 
 
-def test_an_answer_to_another_probe_is_none() -> None:
+def test_an_answer_with_another_probes_nonce_is_ignored() -> None:
     reply = answer(KEY, probe(KEY, b"another one."), SEEN, 1)
     assert reply is not None
     assert read(reply, NONCE) is None

@@ -1,4 +1,4 @@
-"""Long messages arrive whole, and unfinished ones take only their sender's share."""
+"""Long messages are reassembled, and incomplete ones use only their sender's quota."""
 
 import random
 from collections import Counter
@@ -39,7 +39,7 @@ def test_a_message_arrives_once_whatever_the_order_of_its_parts(size: int) -> No
     assert not reassembly._shares
 
 
-def test_a_repeated_message_fills_the_gaps_of_its_own_sender() -> None:
+def test_a_retransmission_supplies_missing_parts_only_for_the_same_sender() -> None:
     reassembly = Reassembly()
     for part, sender in ((FIRST, "a"), (THIRD, "a"), (SECOND, "b"), (FIRST, "a")):
         assert reassembly.add(part, sender) is None
@@ -69,7 +69,9 @@ def test_malformed_parts_are_counted_and_not_held(datagrams: list[bytes]) -> Non
     [(1, 0, parts.MAX_HELD_PER_SENDER), (1000, 7, parts.MAX_HELD_PER_TENANT)],
     ids=["a neighbour", "another tenant"],
 )
-def test_a_flood_evicts_only_its_own_parts(senders: int, tenant: int, share: int) -> None:
+def test_a_flood_of_incomplete_messages_evicts_only_the_flooders_parts(
+    senders: int, tenant: int, share: int
+) -> None:
     counters = Counter[str]()
     reassembly = Reassembly(counters)
     reassembly.add(FIRST, "honest")
@@ -79,7 +81,7 @@ def test_a_flood_evicts_only_its_own_parts(senders: int, tenant: int, share: int
     assert (len(reassembly), counters["parts_evicted"]) == (share, parts.MAX_HELD - share)
 
 
-def test_a_full_store_keeps_a_message_whose_parts_keep_coming(
+def test_a_full_reassembly_buffer_keeps_a_message_whose_parts_keep_arriving(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(parts, "MAX_HELD", 100)

@@ -45,14 +45,14 @@ def run(*answerers: Answerer) -> Found | None:
 
 
 @pytest.mark.parametrize(("rotations", "servers"), [(0, SERVERS), (1, SERVERS), (40, MANY)])
-def test_any_chain_and_list_arrive_in_answers_no_larger_than_the_queries(
+def test_any_key_chain_and_server_list_arrive_in_answers_no_larger_than_the_queries(
     rotations: int, servers: tuple[InvitedServer, ...]
 ) -> None:
     cluster = signer(servers, rotations)
     assert run(lambda _: None, cluster.answer) == Found(cluster.key, servers)
 
 
-def test_a_list_that_changes_between_two_pages_is_read_again() -> None:
+def test_a_server_list_that_changes_between_two_pages_is_read_again() -> None:
     cluster = signer(MANY, 0)
 
     def answer_and_change(query: bytes) -> bytes | None:
@@ -63,7 +63,7 @@ def test_a_list_that_changes_between_two_pages_is_read_again() -> None:
     assert run(answer_and_change) == Found(FIRST_KEY, MANY[::-1])
 
 
-def test_a_list_under_a_replaced_key_counts_for_nothing() -> None:
+def test_a_server_list_signed_with_a_replaced_cluster_key_is_ignored() -> None:
     cluster = signer(SERVERS, 2)
     removed = signer(FORGED, 1)
     assert run(removed.answer, cluster.answer) == Found(cluster.key, SERVERS)
@@ -75,13 +75,13 @@ def test_a_list_under_a_replaced_key_counts_for_nothing() -> None:
 
 
 @pytest.mark.parametrize("length", [1, 2, 30])
-def test_a_forged_chain_of_any_length_is_a_fork(length: int) -> None:
+def test_a_forged_key_chain_of_any_length_raises_fork_error(length: int) -> None:
     with pytest.raises(ForkError, match="both claim to be the cluster"):
         run(signer(FORGED, length, b"forged").answer, signer(SERVERS, 2).answer)
 
 
 @pytest.mark.parametrize("rotations", [0, 1])
-def test_the_public_key_is_not_enough_to_answer(rotations: int) -> None:
+def test_a_server_list_cannot_be_forged_with_only_the_public_cluster_key(rotations: int) -> None:
     peer = signer(FORGED, 0)
     peer.secret = b"p" * 32
     peer.rotate(rotations)
@@ -102,13 +102,17 @@ def test_a_signed_list_cannot_be_replayed_to_another_query() -> None:
     assert run(replay) is None
 
 
-def test_an_endless_chain_is_not_followed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_key_chain_beyond_the_length_limit_is_not_followed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(search, "MAX_LINKS", 20)
     assert run(signer(FORGED, 40).answer) is None
 
 
 @given(st.sampled_from((b"", b"\0", b"\1")), st.binary(max_size=300))
-def test_any_content_of_an_answer_is_survived(kind: bytes, content: bytes) -> None:
+def test_an_answer_with_arbitrary_content_yields_no_result_and_no_crash(
+    kind: bytes, content: bytes
+) -> None:
     def garbage(data: bytes) -> bytes | None:
         query = search.read_query(data, {1: FIRST_KEY}.get)
         return query.seal(search.ANSWER, kind + content) if query else None
@@ -116,7 +120,7 @@ def test_any_content_of_an_answer_is_survived(kind: bytes, content: bytes) -> No
     assert run(garbage) is None
 
 
-def test_a_key_is_read_as_written() -> None:
+def test_a_cluster_key_round_trips_as_text_and_invalid_text_is_rejected() -> None:
     assert ClusterKey.parse(str(FIRST_KEY)) == FIRST_KEY
     for text in ("", str(FIRST_KEY)[2:], f"0{str(FIRST_KEY)[1:]}", str(FIRST_KEY)[:-2]):
         with pytest.raises(ValueError, match="not a cluster key"):

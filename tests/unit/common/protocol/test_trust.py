@@ -62,7 +62,7 @@ BAD_PROOFS = {
 
 
 @pytest.mark.parametrize("fence", ["", "ours"])
-def test_a_proof_gives_the_prefixes_of_host_and_group(fence: str) -> None:
+def test_a_verified_proof_yields_the_certified_prefixes_of_host_and_group(fence: str) -> None:
     bob = trust_of("bob", "fd00::2", fence=fence, group_prefixes=(prefix("10.1.0.0/24"),))
     networks = admit(ALICE, bob.prove(KEY), KEY).networks
     assert networks == (ip_network("fd00::2"), ip_network("10.1.0.0/24"))
@@ -87,11 +87,11 @@ def test_every_damage_of_a_proof_is_refused() -> None:
             admit(ALICE, proof, KEY)
 
 
-def test_every_reason_has_an_explanation() -> None:
+def test_every_rejection_reason_has_a_distinct_explanation() -> None:
     assert len({reason.explanation for reason in Reason}) == len(Reason)
 
 
-def test_a_host_takes_only_a_newer_certificate_of_its_own() -> None:
+def test_a_host_installs_only_a_newer_certificate_issued_to_itself() -> None:
     bob = trust_of("bob")
     assert not bob.take(b"")
     assert not bob.take(certify("bob", "10.0.0.9"))
@@ -101,7 +101,7 @@ def test_a_host_takes_only_a_newer_certificate_of_its_own() -> None:
     assert bob.take(certify("bob", serial=11))
 
 
-def test_a_renewal_makes_the_invitation_worthless() -> None:
+def test_after_a_renewal_the_invitations_key_no_longer_authenticates_the_host() -> None:
     bob = trust_of("bob")
     renew(bob, holder=own_key_in(bob.prove(KEY)))
     restarted = Trust(Credentials.read(bob.credentials.write()), b"bob")
@@ -110,7 +110,7 @@ def test_a_renewal_makes_the_invitation_worthless() -> None:
         Trust(bob.credentials, b"the thief's control key")
 
 
-def test_a_host_whose_own_key_is_certified_takes_no_certificate_for_its_invitation() -> None:
+def test_a_host_whose_own_key_is_certified_rejects_certificates_for_its_invitation_key() -> None:
     bob = trust_of("bob")
     renew(bob, holder=own_key_in(bob.prove(KEY)))
     restarted = Trust(Credentials.read(bob.credentials.write()), b"bob")
@@ -119,7 +119,7 @@ def test_a_host_whose_own_key_is_certified_takes_no_certificate_for_its_invitati
         renew(host)
 
 
-def test_a_host_cannot_name_the_own_key_of_another() -> None:
+def test_a_host_cannot_claim_another_hosts_key_for_its_next_certificate() -> None:
     content = HEADER[64:] + certify("mallory")
     holder = Ed25519PrivateKey.from_private_bytes(secret_of("mallory"))
     proof = holder.sign(b"wgmap data key 1" + KEY + content) + content

@@ -36,7 +36,7 @@ def process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[subproc
         child.kill()
 
 
-async def test_a_process_whose_interface_is_gone_makes_room_for_another(
+async def test_a_wireguard_go_whose_interface_is_gone_is_stopped_before_a_new_one_starts(
     process: subprocess.Popen[bytes],
 ) -> None:
     """Another program has renamed it, or moved it elsewhere: wireguard-go keeps answering."""
@@ -45,7 +45,7 @@ async def test_a_process_whose_interface_is_gone_makes_room_for_another(
     assert process.wait(10) < 0
 
 
-async def test_a_sandboxed_daemon_leaves_the_start_to_the_service_manager(
+async def test_a_sandboxed_daemon_leaves_starting_wireguard_go_to_systemd(
     process: subprocess.Popen[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its own process could not listen, and would meanwhile take the name from systemd's."""

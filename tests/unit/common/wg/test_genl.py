@@ -49,7 +49,7 @@ def library(request: bytes) -> Any:
 
 
 class TestEncode:
-    def test_a_device_as_the_library_reads_it(self) -> None:
+    def test_pyroute2_decodes_an_encoded_interface_configuration_correctly(self) -> None:
         config = InterfaceConfig(PRIVATE, 51820, 7, (PeerConfig(KEY, V4, NETS, 25),))
         (request,) = genl.set_device(FAMILY, "wg0", config)
         message = library(request)
@@ -68,7 +68,7 @@ class TestEncode:
         allowed = [prefix["addr"] for prefix in peer.get_attr("WGPEER_A_ALLOWEDIPS")]
         assert allowed == ["10.66.2.0/24", "fd66:2::/64"]
 
-    def test_an_ipv6_endpoint_as_the_library_reads_it(self) -> None:
+    def test_pyroute2_decodes_an_encoded_ipv6_endpoint_correctly(self) -> None:
         (request,) = genl.set_device(FAMILY, "wg0", InterfaceConfig(peers=(PeerConfig(KEY, V6),)))
         (peer,) = library(request).get_attr("WGDEVICE_A_PEERS")
         endpoint = peer.get_attr("WGPEER_A_ENDPOINT")
@@ -83,16 +83,18 @@ class TestEncode:
             (PeerConfig(KEY, update_only=True), 4),
         ],
     )
-    def test_flags(self, peer: PeerConfig, flags: int) -> None:
+    def test_each_kind_of_peer_change_sets_its_netlink_flags(
+        self, peer: PeerConfig, flags: int
+    ) -> None:
         (request,) = genl.set_device(FAMILY, "wg0", InterfaceConfig(peers=(peer,)))
         (found,) = library(request).get_attr("WGDEVICE_A_PEERS")
         assert found.get_attr("WGPEER_A_FLAGS") == flags
 
-    def test_nothing_to_change_is_still_a_request(self) -> None:
+    def test_an_empty_configuration_still_produces_one_request(self) -> None:
         (request,) = genl.set_device(FAMILY, "wg0", InterfaceConfig())
         assert library(request).get_attr("WGDEVICE_A_IFNAME") == "wg0"
 
-    def test_many_peers_go_in_bounded_messages_in_their_order(self) -> None:
+    def test_many_peers_are_split_in_order_over_messages_of_limited_size(self) -> None:
         keys = [PublicKey(number.to_bytes(32, "big")) for number in range(1, 1203)]
         config = InterfaceConfig(
             PRIVATE, peers=tuple(PeerConfig(key, V6, NETS, 25) for key in keys)
@@ -110,7 +112,7 @@ class TestEncode:
         removals = InterfaceConfig(peers=tuple(PeerConfig(key, remove=True) for key in keys))
         assert len(genl.set_device(FAMILY, "wg0", removals)) == 3
 
-    def test_more_prefixes_than_one_message_carries(self) -> None:
+    def test_many_prefixes_of_a_peer_are_split_and_only_the_first_part_replaces(self) -> None:
         nets = tuple(ipaddress.ip_network((0x0A000000 + n, 32)) for n in range(2100))
         config = InterfaceConfig(peers=(PeerConfig(KEY, allowed_ips=nets),))
         flags = []
@@ -122,7 +124,7 @@ class TestEncode:
         assert found == [str(net) for net in nets]
         assert flags == [2, 0, 0, 0, 0], "only the first replaces"
 
-    def test_a_zone_must_be_a_number(self) -> None:
+    def test_an_endpoints_ipv6_zone_must_be_an_interface_index(self) -> None:
         named = Endpoint(ipaddress.ip_address("fe80::1%eth0"), 1)
         with pytest.raises(netlink.FormatError, match="zone"):
             genl.set_device(FAMILY, "wg0", InterfaceConfig(peers=(PeerConfig(KEY, named),)))
@@ -130,7 +132,9 @@ class TestEncode:
 
 class TestParse:
     @given(st.lists(peers, max_size=6, unique_by=lambda peer: peer.key))
-    def test_what_is_set_comes_back(self, states: list[PeerState]) -> None:
+    def test_an_encoded_configuration_is_decoded_to_the_same_peers(
+        self, states: list[PeerState]
+    ) -> None:
         """A dump has the same attributes as a set request, so the request can serve as a dump."""
         config = InterfaceConfig(
             listen_port=51820,
@@ -152,7 +156,7 @@ class TestParse:
         assert all(dump.peer(peer.key) == peer for peer in states)
         assert KEY in state.peers or dump.peer(KEY) is None
 
-    def test_a_peer_that_continues_in_the_next_message(self) -> None:
+    def test_a_peer_split_over_two_dump_messages_is_merged(self) -> None:
         nets: tuple[IPNetwork, ...] = tuple(
             ipaddress.ip_network((0x0A000000 + n, 32)) for n in range(1200)
         )
@@ -162,7 +166,7 @@ class TestParse:
         assert (peer.allowed_ips, peer.endpoint, peer.keepalive_s) == (nets, V4, 25)
         assert genl.read_dump("wg0", messages).peer(KEY) == peer
 
-    def test_errors_and_the_end_carry_a_code(self) -> None:
+    def test_error_and_done_messages_carry_an_error_code(self) -> None:
         error = struct.pack("=IHHIIi", 36, 2, 0, 5, 0, -19) + bytes(16)
         end = struct.pack("=IHHIIi", 20, 3, 0x12, 6, 0, 0)
         refused, done = genl.parse(error + end)
@@ -170,13 +174,13 @@ class TestParse:
         assert (done.sequence, done.code, done.interrupted) == (6, 0, True)
 
     @given(st.binary(max_size=150))
-    def test_garbage_raises_only_its_own_error(self, data: bytes) -> None:
+    def test_random_netlink_bytes_raise_only_format_error(self, data: bytes) -> None:
         head = struct.pack("=IHHII", 16 + 4 + len(data), FAMILY, 0, 1, 0) + bytes(4)
         for datagram in (data, head + data):
             self.parse_or_refuse(datagram)
 
     @given(st.binary(max_size=60), st.sampled_from([1, 4, 5, 6, 7, 9]))
-    def test_garbled_peers_raise_only_its_own_error(self, data: bytes, kind: int) -> None:
+    def test_corrupt_peer_attributes_raise_only_format_error(self, data: bytes, kind: int) -> None:
         inner = struct.pack("=HH", 4 + len(data), kind) + data + bytes(-len(data) % 4)
         element = struct.pack("=HH", 4 + len(inner), 0x8000) + inner
         body = bytes(4) + struct.pack("=HH", 4 + len(element), 0x8008) + element

@@ -29,7 +29,9 @@ class Changing(Channel):
         return [*genl.parse(data), genl.Message(0, code=0, interrupted=True)]
 
 
-async def test_what_an_interrupted_listing_has_is_known_and_what_it_lacks_is_not() -> None:
+async def test_an_interrupted_dump_returns_listed_peers_and_raises_eagain_for_missing_ones() -> (
+    None
+):
     device = KernelInterface("wg0", Changing())
     dump = await device.dump()
     peer = dump.peer(KEY)
@@ -48,7 +50,7 @@ async def test_what_an_interrupted_listing_has_is_known_and_what_it_lacks_is_not
 
 
 @pytest.mark.parametrize(("removals", "threads"), [(1, 0), (500, 1)])
-async def test_many_removals_are_sent_from_a_thread(removals: int, threads: int) -> None:
+async def test_many_peer_removals_are_sent_from_a_thread(removals: int, threads: int) -> None:
     """The family is unknown, so a real kernel refuses the change, with or without WireGuard."""
     channel = Channel()
     channel._family = 0xFFF0

@@ -52,7 +52,7 @@ def text_of(state: PeerState) -> str:
 
 
 class TestEncode:
-    def test_a_whole_configuration(self) -> None:
+    def test_a_full_configuration_is_encoded_as_the_expected_set_request(self) -> None:
         config = InterfaceConfig(
             private_key=PRIVATE,
             listen_port=51820,
@@ -82,18 +82,18 @@ class TestEncode:
             "",
         ]
 
-    def test_what_is_not_named_is_not_written(self) -> None:
+    def test_unset_fields_are_omitted_from_the_set_request(self) -> None:
         assert uapi.encode(InterfaceConfig()) == b"set=1\n\n"
         assert uapi.encode(InterfaceConfig(peers=(PeerConfig(KEY),))) == (
             f"set=1\npublic_key={KEY.hex()}\n\n".encode()
         )
 
-    def test_no_prefix_is_not_the_same_as_unchanged_prefixes(self) -> None:
+    def test_an_empty_prefix_list_clears_the_allowed_ips_instead_of_keeping_them(self) -> None:
         request = uapi.encode(InterfaceConfig(peers=(PeerConfig(KEY, allowed_ips=()),)))
         assert b"replace_allowed_ips=true" in request
         assert b"allowed_ip=" not in request
 
-    def test_the_handshake_reset_keeps_its_order(self) -> None:
+    def test_removing_and_re_adding_a_peer_is_encoded_in_that_order(self) -> None:
         config = InterfaceConfig(
             peers=(PeerConfig(KEY, remove=True), PeerConfig(KEY, keepalive_s=1))
         )
@@ -104,7 +104,7 @@ class TestEncode:
             "persistent_keepalive_interval=1",
         ]
 
-    def test_a_zone_cannot_smuggle_a_line(self) -> None:
+    def test_an_ipv6_zone_cannot_inject_a_uapi_command(self) -> None:
         endpoint = Endpoint(ipaddress.ip_address("fe80::1%x\nprivate_key=00"), 1)
         prefix = ipaddress.ip_network(endpoint.address)
         for peer in (PeerConfig(KEY, endpoint), PeerConfig(KEY, allowed_ips=(prefix,))):
@@ -114,7 +114,7 @@ class TestEncode:
 
 class TestParse:
     @given(st.lists(peer_states, max_size=5, unique_by=lambda peer: peer.key))
-    def test_reads_back_what_a_device_writes(self, peers: list[PeerState]) -> None:
+    def test_a_get_reply_is_parsed_into_the_interface_state(self, peers: list[PeerState]) -> None:
         answer = f"private_key={PRIVATE.reveal().hex()}\nlisten_port=51820\n" + "".join(
             text_of(peer) for peer in peers
         )
@@ -124,7 +124,9 @@ class TestParse:
         assert list(state.peers.values()) == peers
 
     @given(st.lists(peer_states, max_size=3, unique_by=lambda peer: peer.key))
-    def test_what_is_configured_comes_back(self, peers: list[PeerState]) -> None:
+    def test_an_encoded_configuration_is_parsed_back_to_the_same_peers(
+        self, peers: list[PeerState]
+    ) -> None:
         """A device that echoes its configuration lines provides the round trip."""
         wanted = tuple(
             PeerConfig(p.key, p.endpoint, p.allowed_ips, keepalive_s=p.keepalive_s) for p in peers
@@ -141,7 +143,7 @@ class TestParse:
         assert got == wanted
 
     @given(*[st.lists(peer_states, max_size=5, unique_by=lambda peer: peer.key)] * 2)
-    def test_what_the_last_answer_said_does_not_count(
+    def test_the_peer_cache_never_changes_the_parsed_state(
         self, before: list[PeerState], after: list[PeerState]
     ) -> None:
         former: dict[int, PeerState] = {}
@@ -154,7 +156,9 @@ class TestParse:
         assert [*map(id, again.peers.values())] == [*map(id, former.values())], "not read again"
 
     @given(st.lists(peer_states, max_size=5, unique_by=lambda peer: peer.key))
-    def test_a_look_finds_each_peer_as_a_reading_has_it(self, peers: list[PeerState]) -> None:
+    def test_a_lazy_dump_returns_each_peer_as_a_full_parse_does(
+        self, peers: list[PeerState]
+    ) -> None:
         text = f"private_key={PRIVATE.reveal().hex()}\nlisten_port=51820\n" + "".join(
             text_of(peer) for peer in peers
         )
@@ -167,7 +171,9 @@ class TestParse:
             assert dump.rx_bytes(key) == peer.rx_bytes
         assert KEY in state.peers or dump.peer(KEY) is None
 
-    def test_a_look_finds_each_of_many_peers(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_a_lazy_dump_finds_each_of_many_peers_at_any_chunk_size(
+        self, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         keys = [PublicKey(number.to_bytes(32, "big")) for number in range(1, 100)]
         text = "".join(f"public_key={key.hex()}\nrx_bytes={key[-1]}\n" for key in keys)
         for head in ("", "listen_port=1\n"):
@@ -177,7 +183,7 @@ class TestParse:
                 found = [dump.peer(key) for key in keys]
                 assert [peer.rx_bytes for peer in found if peer] == [key[-1] for key in keys]
 
-    def test_a_look_at_an_answer_that_is_none(self) -> None:
+    def test_a_lazy_dump_of_an_invalid_or_failed_reply_raises_an_error(self) -> None:
         with pytest.raises(WireGuardError) as caught:
             uapi.parse_dump("wg0", b"errno=-5\n\n")
         assert caught.value.errno == errno.EIO
@@ -185,7 +191,7 @@ class TestParse:
             with pytest.raises(uapi.UapiError):
                 uapi.parse_dump("wg0", wrong)
 
-    def test_what_is_wrong_with_one_peer_is_reported_to_who_asks_for_it(self) -> None:
+    def test_a_malformed_peer_in_a_dump_raises_only_when_that_peer_is_accessed(self) -> None:
         other = PublicKey(bytes(KEY_BYTES))
         for line in (b"endpoint=nowhere", b"endpoint=192.0.2.1", b"rx_bytes=-1", b"endpoint=\xff"):
             keys = "".join(f"public_key={key.hex()}\n" for key in (KEY, other)).encode()
@@ -202,18 +208,18 @@ class TestParse:
         assert peer is not None
         assert peer.endpoint is None
 
-    def test_an_empty_device(self) -> None:
+    def test_the_reply_of_an_unconfigured_interface_is_parsed_as_an_empty_state(self) -> None:
         state = uapi.parse_state("wg0", b"errno=0\n\n", {})
         assert (state.public_key, state.listen_port, state.peers) == (None, 0, {})
 
-    def test_the_errno_is_kept(self) -> None:
+    def test_the_errno_of_a_reply_is_passed_to_the_caller(self) -> None:
         assert uapi.parse_errno(b"errno=-22\n\n") == errno.EINVAL
         assert uapi.parse_errno(b"errno=98\n\n") == errno.EADDRINUSE
         with pytest.raises(WireGuardError) as caught:
             uapi.parse_state("wg0", b"errno=-5\n\n", {})
         assert caught.value.errno == errno.EIO
 
-    def test_keys_of_later_versions_are_passed_over(self) -> None:
+    def test_unknown_uapi_keys_of_later_versions_are_skipped(self) -> None:
         answer = f"color=red\npublic_key={KEY.hex()}\nmood=good\nrx_bytes=1\nerrno=0\n\n"
         assert uapi.parse_state("wg0", answer.encode(), {}).peers[KEY].rx_bytes == 1
 
@@ -221,7 +227,7 @@ class TestParse:
         answer = f"public_key={KEY.hex()}\nendpoint=192.0.2.1:0\nerrno=0\n\n"
         assert uapi.parse_state("wg0", answer.encode(), {}).peers[KEY].endpoint is None
 
-    def test_nanoseconds_count(self) -> None:
+    def test_the_handshake_time_includes_its_nanoseconds(self) -> None:
         answer = (
             f"public_key={KEY.hex()}\nlast_handshake_time_sec=1\n"
             "last_handshake_time_nsec=500000000\nerrno=0\n\n"
@@ -245,12 +251,12 @@ class TestParse:
             "listen_port=65536",
         ],
     )
-    def test_bad_lines_are_refused(self, lines: str) -> None:
+    def test_malformed_reply_lines_raise_uapi_error(self, lines: str) -> None:
         with pytest.raises(uapi.UapiError):
             uapi.parse_state("wg0", f"{lines}\nerrno=0\n\n".encode(), {})
 
     @given(st.binary(max_size=200))
-    def test_garbage_raises_only_its_own_error(self, data: bytes) -> None:
+    def test_random_reply_bytes_raise_only_the_documented_errors(self, data: bytes) -> None:
         self.parse_or_refuse(data)
 
     @given(
@@ -264,7 +270,9 @@ class TestParse:
             max_size=8,
         )
     )
-    def test_garbled_lines_raise_only_its_own_error(self, pairs: list[tuple[str, Any]]) -> None:
+    def test_corrupt_reply_lines_raise_only_the_documented_errors(
+        self, pairs: list[tuple[str, Any]]
+    ) -> None:
         lines = "".join(f"{key}={value}\n" for key, value in pairs)
         self.parse_or_refuse(f"{lines}errno=0\n\n".encode(errors="surrogatepass"))
 
@@ -276,7 +284,7 @@ class TestParse:
             return
         assert all(key == peer.key for key, peer in state.peers.items())
 
-    def test_a_flood_is_refused(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_an_oversized_reply_is_rejected(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(uapi, "MAX_ANSWER_BYTES", 100)
         with pytest.raises(uapi.UapiError, match="101 bytes"):
             uapi.parse_errno(b"x" * 101)

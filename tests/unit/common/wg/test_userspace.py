@@ -30,7 +30,7 @@ class Process(asyncio.Protocol):
             self.transport.write(f"{found}errno=0\n\n".encode())
 
 
-async def test_a_device_is_usable_after_a_change_that_was_not_answered_in_time(
+async def test_an_interface_stays_usable_after_a_configuration_request_times_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(userspace, "SOCKETS", tmp_path)
@@ -49,7 +49,7 @@ async def test_a_device_is_usable_after_a_change_that_was_not_answered_in_time(
         await device.close()
 
 
-async def test_a_port_that_another_program_has_is_refused_while_the_link_is_down(
+async def test_a_listen_port_in_use_is_refused_even_while_the_link_is_down(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """wireguard-go accepts any port while the link is down, and later fails silently to open it."""

@@ -1,10 +1,10 @@
 ---
 agent_name: "{{ inventory_hostname }}"
 
-# The name of its tenant. A missing one is made.
+# The name of its tenant. A missing tenant is created.
 agent_tenant: default
 
-# The instance ID of its tenant, which tells it from a later one of that name; 0 accepts any.
+# The instance ID of its tenant, to distinguish it from a later one of that name; 0 accepts any.
 agent_instance_id: 0
 
 # Overlay prefixes of this host. If the list is empty, the host gets the next free addresses.
@@ -13,10 +13,10 @@ agent_prefixes: []
 # The overlay of its tenant: the prefixes that are routed through tunnels.
 agent_overlay: "{{ common_overlay }}"
 
-# Endpoints that the agent may register besides those at which it has received from a server.
+# Endpoints that the agent may register besides those at which a server has reached it.
 agent_allowed_endpoints: []
 
-# Forward to the networks in agent_prefixes and agent_group_prefixes with this host's own address.
+# Forward to the networks in agent_prefixes and agent_group_prefixes with source NAT.
 agent_masquerade: false
 
 # Networks inside the overlay that this host reaches without a tunnel, such as that of Ansible.
@@ -50,21 +50,21 @@ agent_group_port: 51824
 agent_group_exit: false
 agent_group_tags: []
 
-# The interface on which keepalived moves the address. If empty, something else must move it.
+# The interface on which keepalived runs VRRP. If empty, other software must move the address.
 agent_group_interface: ""
 agent_group_vrrp_id: 66
-# Further addresses that move with it, by interface: the router's address in each LAN.
+# Further floating addresses, by interface: the router's address in each LAN.
 agent_group_lans: {}
-# While this command fails, the host gives the address to another member.
+# While this command fails, the address fails over to another member.
 agent_group_check: ""
 
-# The resolvers to which devices' queries for other names go. If empty, those of the host.
+# The upstream DNS servers for devices' queries of other names. If empty, those of the host.
 agent_group_dns: []
 
 # Connections that each prefix of a peer or device may open at a gateway, exit or router.
 agent_connections_per_prefix: 4096
 
-# Public IPv4 prefixes of carrier-grade NATs, behind which many devices share an address.
+# Public IPv4 prefixes of CGNATs, behind which many devices share an address.
 agent_group_carrier_nats: []
 
 agent_tun_mtu: 1420
@@ -73,7 +73,7 @@ agent_data_port: 51820
 
 agent_idle_timeout_s: 900
 
-# End all rights that no quorum has confirmed for so many hours, at least 2; 0: never.
+# Close a tunnel if no quorum has confirmed its peer for this many hours, at least 2; 0: never.
 agent_enforced_max_age_hours: 0
 
 # Domain of the names of the peers in its tenant.

@@ -13,7 +13,7 @@ argument_specs:
       agent_instance_id:
         type: int
         default: 0
-        description: The instance ID of its tenant, which tells it from a later one of that name; 0 accepts any.
+        description: The instance ID of its tenant, to distinguish it from a later one of that name; 0 accepts any.
       agent_prefixes:
         type: list
         elements: str
@@ -104,7 +104,7 @@ argument_specs:
       agent_group_check:
         type: str
         default: ""
-        description: While this command fails, the host gives the address to another member. Empty means `wgmap-agent ready`.
+        description: While this command fails, the address fails over to another member. Empty means `wgmap-agent ready`.
       agent_group_dns:
         type: list
         elements: str
@@ -118,7 +118,7 @@ argument_specs:
         type: list
         elements: str
         default: []
-        description: Public IPv4 prefixes of carrier-grade NATs, behind which many devices share an address.
+        description: Public IPv4 prefixes of CGNATs, behind which many devices share an address.
       agent_tun_mtu:
         type: int
         default: 1420
@@ -138,7 +138,7 @@ argument_specs:
       agent_metrics:
         type: str
         default: ""
-        description: Where Prometheus asks, ADDRESS:PORT or the path of a socket; empty, nowhere.
+        description: The metrics listener, ADDRESS:PORT or the path of a socket; empty disables it.
       agent_idle_timeout_s:
         type: int
         default: 900
@@ -146,7 +146,7 @@ argument_specs:
       agent_enforced_max_age_hours:
         type: int
         default: 0
-        description: End all rights that no quorum has confirmed for so many hours, at least 2; 0, never.
+        description: Close a tunnel if no quorum has confirmed its peer for this many hours, at least 2; 0, never.
       agent_map_server_group:
         type: str
         default: map_servers

@@ -1,5 +1,5 @@
 ---
-# The agent's objection to a value must come before the cluster is changed.
+# The agent must validate the settings before the cluster is changed.
 - name: Let the agent check its configuration
   wgmap.rollout.settings:
     path: /etc/wgmap/agent.toml

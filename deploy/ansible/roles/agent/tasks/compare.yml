@@ -25,6 +25,12 @@
   changed_when: false
   check_mode: false
 
+# A host may have used its invitation after the last deployment, and may fail in this one.
+- name: Record which hosts have joined
+  ansible.builtin.import_tasks: record.yml
+  vars:
+    agent_recorded: "{{ agent_peers | from_json | wgmap.rollout.joined_peers(agent_deployed) }}"
+
 - name: Read the policies in force
   ansible.builtin.command:
     argv: [wgmap, policy, show, "--tenant={{ item }}"]
@@ -40,7 +46,7 @@
 
 - name: Compare the cluster with the inventory
   ansible.builtin.set_fact:
-    agent_kept: "{{ agent_merged | dict2items | rejectattr('key', 'in', ['agents', 'members']) | items2dict }}"
+    agent_kept: "{{ agent_merged | dict2items | selectattr('key', 'in', ['conflicts', 'kept', 'suspended']) | items2dict }}"
     agent_todo: "{{ agent_enrolment }}"
     agent_group_todo: >-
       {{ agent_merged.members | rejectattr('path', 'in', agent_enrolment.stopped) | list
@@ -50,17 +56,6 @@
     agent_enrolment: >-
       {{ agent_merged.agents | rejectattr('path', 'in', agent_stopped_members) | list
          | wgmap.rollout.enrolment(agent_peers, agent_tenants) }}
-    agent_tenants: "{{ agent_listed.results[0].stdout | default('[]') }}"
-    agent_peers: "{{ agent_listed.results[1].stdout | default('[]') }}"
-    agent_groups: "{{ agent_listed.results[2].stdout | default('[]') }}"
-    agent_cluster:
-      tenants: "{{ agent_tenants | from_json }}"
-      peers: "{{ agent_peers | from_json }}"
-      groups: "{{ agent_groups | from_json }}"
-      policies: >-
-        {{ dict(agent_in_force.results | map(attribute='item') | zip(agent_in_force.results | map(attribute='stdout'))) }}
-    agent_merged: >-
-      {{ agent_records | wgmap.rollout.keep_changes(agent_cluster, agent_deployed, overwrite=common_overwrite | bool) }}
   run_once: true
 
 - name: Fail if the inventory contradicts itself

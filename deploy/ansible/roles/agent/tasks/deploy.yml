@@ -18,10 +18,12 @@
   when: agent_path in agent_kept.suspended
 
 - name: Bring up the other hosts
-  when: agent_path not in agent_kept.suspended
+  vars:
+    agent_has_invited: "{{ agent_todo.invitations | length > 0 and not ansible_check_mode }}"
   block:
     - name: Configure
       ansible.builtin.import_tasks: configure.yml
+      when: agent_path not in agent_kept.suspended
 
     # These come first, or another host could get one of their addresses from the pool.
     - name: Let the hosts with prefixes in the inventory join
@@ -31,15 +33,22 @@
     - name: Let the other hosts join
       ansible.builtin.include_tasks: join.yml
       when: agent_must_join and agent_prefixes | length == 0
+  # A host can use its invitation and report a failure, so only the cluster says who has joined.
+  always:
+    - name: List the hosts after the invitations
+      ansible.builtin.command:
+        argv: [wgmap, --json, peer, list, --kind=host]
+      delegate_to: "{{ agent_enroller }}"
+      run_once: true
+      register: agent_relisted
+      changed_when: false
+      when: agent_has_invited
 
-- name: Record which hosts have joined
-  ansible.builtin.include_tasks: record.yml
-  vars:
-    agent_recorded: >-
-      {{ dict(ansible_play_hosts | map('extract', hostvars) | selectattr('agent_joined.rc', 'defined')
-              | map(attribute='agent_record.path') | map('regex_replace', '^', 'peer ')
-              | product([{'has_joined': true}])) }}
-  when: agent_todo.invitations | length > 0
+    - name: Record which hosts have joined
+      ansible.builtin.import_tasks: record.yml
+      vars:
+        agent_recorded: "{{ agent_relisted.stdout | from_json | wgmap.rollout.joined_peers(agent_deployed) }}"
+      when: agent_has_invited
 
 - name: Start
   ansible.builtin.import_tasks: start.yml

@@ -1,13 +1,18 @@
 ---
 # Changes the cluster as compare.yml has found. This comes before a host's configuration is written,
-# because the cluster refuses an overlay that would strand a peer.
+# because the cluster refuses an overlay that does not cover every peer's prefixes.
+#
+# A failed run_once task would fail the hosts of all tenants, and a customer can cause a refusal. So
+# a command's exit code only goes into agent_refusals, and its tenant is left out of the later steps.
 - name: Add or update the tenants that differ from the inventory
   ansible.builtin.command:
     argv: "{{ ['wgmap', 'tenant'] + item }}"
   loop: "{{ agent_todo.tenants }}"
   delegate_to: "{{ agent_enroller }}"
   run_once: true
-  changed_when: true
+  register: agent_tenants_set
+  changed_when: agent_tenants_set.rc | default(1) == 0
+  failed_when: agent_tenants_set.rc is not defined
 
 - name: Add or update the groups that differ from the inventory
   ansible.builtin.command:
@@ -18,7 +23,10 @@
   vars:
     agent_changed_tenant: "{{ item | wgmap.rollout.tenant_option }}"
   run_once: true
-  changed_when: true
+  register: agent_groups_set
+  changed_when: agent_groups_set.rc | default(1) == 0
+  failed_when: agent_groups_set.rc is not defined
+  when: agent_changed_tenant not in agent_refusals
 
 # This comes before the invitations, because a new peer may need a prefix that another gives up.
 - name: Update the peers that differ from the inventory
@@ -32,18 +40,25 @@
   vars:
     agent_changed_tenant: "{{ item.arguments | wgmap.rollout.tenant_option }}"
   run_once: true
-  changed_when: true
+  register: agent_peers_set
+  changed_when: agent_peers_set.rc | default(1) == 0
+  failed_when: agent_peers_set.rc is not defined
+  when: agent_changed_tenant not in agent_refusals
 
 # This comes after the tags, so that no rule meets a peer with its old ones, and before the
 # invitations, so that a new host is never reachable without the rules.
 - name: Put the policies in force
-  ansible.builtin.include_tasks: policy.yml
-  loop: "{{ agent_todo.policies if agent_answers else [] }}"
-  loop_control:
-    loop_var: agent_wanted
-    label: "{{ agent_wanted.tenant }}"
+  ansible.builtin.import_tasks: policy.yml
 
+- name: Stop the hosts of a tenant in which a change has failed
+  ansible.builtin.fail:
+    msg: >-
+      tenant {{ agent_tenant }}: {{ agent_refusals[agent_tenant] }}; the tenant's later changes and
+      invitations were left out, so remove the cause and deploy again
+  when: agent_tenant in agent_refusals
+
+# The hosts that have been stopped are no longer in agent_merged, so their records stay as they are.
 - name: Record what this deployment has set
   ansible.builtin.import_tasks: record.yml
   vars:
-    agent_recorded: "{{ agent_kept.deployed }}"
+    agent_recorded: "{{ agent_merged.deployed }}"

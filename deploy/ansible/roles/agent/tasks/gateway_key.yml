@@ -1,5 +1,5 @@
 ---
-# The key is made and kept on the control host. Taken from a member, it would be of that host's choice.
+# The key is generated and kept on the control host, so that a compromised member cannot choose it.
 - name: Make the gateway key, unless it exists
   ansible.builtin.copy:
     content: "{{ '' | wgmap.rollout.new_private_key }}"

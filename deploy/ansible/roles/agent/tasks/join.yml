@@ -1,5 +1,5 @@
 ---
-# Each host has its own invitation, so it can only get the name and prefixes of the inventory.
+# Each host has its own invitation, so it can only get the name and settings of the inventory.
 - name: Let a new or reinstalled host join
   vars:
     agent_changed_tenant: "{{ agent_tenant }}"
@@ -47,6 +47,7 @@
       register: agent_joined
       changed_when: true
       failed_when: agent_joined.rc != 0 or (agent_joined.stdout | from_json).name != agent_name
+      ignore_unreachable: true  # The host may have joined, which deploy.yml must still record.
       no_log: true
   rescue:
     # no_log hides the whole result. Standard error never contains the invitation.
@@ -60,13 +61,3 @@
              if '--no-local-networks' in agent_result.stderr | default('') else '' }}
       vars:
         agent_result: "{{ agent_joined | default(agent_invitation) }}"
-
-- name: Set the allowed endpoints of a host that has just joined
-  ansible.builtin.command:
-    argv: >-
-      {{ ['wgmap', 'peer', 'set', agent_name, '--tenant=' ~ agent_tenant]
-         + agent_allowed_endpoints | map('regex_replace', '^', '--allowed-endpoint=') | list }}
-  delegate_to: "{{ agent_enroller }}"
-  throttle: 8
-  changed_when: true
-  when: agent_allowed_endpoints | length > 0

@@ -1,5 +1,5 @@
 ---
-# Adds agent_recorded to what later deployments know. Other tasks have reported the changes.
+# Adds agent_recorded to the deployment record. Other tasks have reported the changes.
 - name: Write deployed.json
   ansible.builtin.copy:
     dest: "{{ inventory_dir }}/deployed.json"

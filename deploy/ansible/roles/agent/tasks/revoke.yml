@@ -23,7 +23,7 @@
     agent_changed_tenant: "{{ agent_revoked_tenant }}"
     agent_checked_dir: "{{ agent_todo.trust_dirs[agent_revoked_tenant] }}"
   block:
-    # A silent server must not keep the mark out of the ledger.
+    # The ledger must record the revocation even if a server does not answer.
     - name: Check the control host, or find a server that answers
       ansible.builtin.include_tasks: "{{ 'signer.yml' if agent_signs else 'servers.yml' }}"
 

@@ -3,10 +3,24 @@ agent_records: >-
   {{ ansible_play_hosts | map('extract', hostvars) | selectattr('agent_record', 'defined')
      | map(attribute='agent_record') | list }}
 agent_path: "{{ agent_tenant }}/{{ agent_name }}"
-agent_must_join: "{{ agent_path in agent_todo.invitations and not ansible_check_mode }}"
+agent_must_join: >-
+  {{ agent_path in agent_todo.invitations and agent_path not in agent_kept.suspended and not ansible_check_mode }}
 agent_deployed: >-
   {{ lookup('ansible.builtin.file', inventory_dir ~ '/deployed.json') | from_json
      if (inventory_dir ~ '/deployed.json') is file else {} }}
+
+# The cluster as compare.yml has read it, merged with the inventory of the hosts that have not failed.
+agent_tenants: "{{ agent_listed.results[0].stdout | default('[]') }}"
+agent_peers: "{{ agent_listed.results[1].stdout | default('[]') }}"
+agent_groups: "{{ agent_listed.results[2].stdout | default('[]') }}"
+agent_cluster:
+  tenants: "{{ agent_tenants | from_json }}"
+  peers: "{{ agent_peers | from_json }}"
+  groups: "{{ agent_groups | from_json }}"
+  policies: >-
+    {{ dict(agent_in_force.results | map(attribute='item') | zip(agent_in_force.results | map(attribute='stdout'))) }}
+agent_merged: >-
+  {{ agent_records | wgmap.rollout.keep_changes(agent_cluster, agent_deployed, overwrite=common_overwrite | bool) }}
 
 # With --check on empty machines no server answers, and the tasks that need one are skipped.
 agent_enroller: "{{ agent_answers | map(attribute='item') | first | default(inventory_hostname) }}"
@@ -19,10 +33,18 @@ agent_wgmap: >-
   {{ ['env', 'WGMAP_TRUST=' ~ agent_todo.trust_dirs[agent_changed_tenant], agent_trust_command]
      if agent_signs else ['wgmap'] }}
 
+# Why a step of enrol.yml has failed, by tenant. A step has results only once it has ended. The exit
+# code 3 means that a policy is in the log, but a server has not confirmed it.
+agent_refusals: >-
+  {{ (agent_tenants_set.results | default([]) + agent_groups_set.results | default([])
+      + agent_peers_set.results | default([]) + agent_policy_diffs.results | default([])
+      + agent_policies_set.results | default([]) | selectattr('rc', 'defined') | rejectattr('rc', 'equalto', 3) | list)
+     | wgmap.rollout.refusals }}
+
 agent_has_devices: "{{ agent_group != '' and agent_group_key_file != '' }}"
 agent_has_vrrp: "{{ agent_group != '' and agent_group_interface != '' }}"
 agent_offers_exit: "{{ agent_exit | bool or (agent_group != '' and agent_group_exit | bool) }}"
-# A host takes a network from the map servers only if its own file offers it.
+# A host accepts a network from the map servers only if its own file offers it.
 agent_offered_routes: >-
   {{ agent_prefixes | wgmap.rollout.offered_routes
      + (agent_group_prefixes if agent_group else []) | wgmap.rollout.offered_routes(agent_has_devices) }}
@@ -32,7 +54,7 @@ agent_forwarded_versions: >-
      | wgmap.rollout.network_versions }}
 agent_gateway_key: /etc/wgmap/gateway.key
 
-# The parts of agent.toml, by the variable that decides each. An empty string says nothing.
+# The parts of agent.toml, by the variable that decides each. An empty string means unset.
 agent_settings:
   agent_overlay: {agent: {overlay: "{{ agent_overlay }}"}}
   agent_prefixes: {agent: {routes: "{{ agent_offered_routes or '' }}"}}

@@ -15,10 +15,10 @@ common_control_prefix: fd77:676d:6170::/64
 
 # Add rules to an active ufw or firewalld.
 common_firewall: true
-# The addresses from which this machine sends, for the rules of the others. If empty, ansible_host.
+# This machine's source addresses, for the firewall rules of the others. If empty, ansible_host.
 common_addresses: []
 # Networks that may read the metrics, besides the machines of the group monitoring.
 common_metrics_networks: []
 
-# Let the inventory win over what commands have set. Give it for one run, with -e.
+# Let the inventory overwrite manual changes. Give it for one run, with -e.
 common_overwrite: false

@@ -1,5 +1,5 @@
 ---
-# A package that is missing must show before the first daemon restarts.
+# A missing package must be detected before the first daemon restarts.
 - name: Inspect the machine
   wgmap.rollout.machine:
   register: common_machine

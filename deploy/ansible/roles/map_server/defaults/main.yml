@@ -51,7 +51,7 @@ map_server_ready_timeout_s: 120
 # An upgrade stops if the state directory has fewer free MiB.
 map_server_disk_mb: 512
 
-# Servers that are known to be away, and are not waited for.
+# Servers that are known to be down, and are not waited for.
 map_server_unreachable: []
 
 # The required release by server name. Other servers may run any release.

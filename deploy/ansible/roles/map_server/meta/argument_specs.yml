@@ -74,7 +74,7 @@ argument_specs:
         description: WireGuard public key to which they are encrypted; empty, that of C(backup.key) beside the inventory. Without either, they are readable.
       map_server_metrics:
         type: str
-        description: Where Prometheus asks, ADDRESS:PORT or the path of a socket; empty, nowhere.
+        description: The metrics listener, ADDRESS:PORT or the path of a socket; empty disables it.
       map_server_admin:
         type: dict
         description: The keys of the section [admin], for the API and the web UI. A missing certificate is made. An empty dictionary closes the API.

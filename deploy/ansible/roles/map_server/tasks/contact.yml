@@ -22,5 +22,5 @@
       No server besides {{ inventory_hostname }} has a leader, so the set of servers cannot change.
       {{ 'One other server and etcd must run' if map_server_etcd_endpoints else 'Start the others' }}
       (`wgmap status` there tells more). If they are lost for good, see
-      {{ 'docs/etcd.md' if map_server_etcd_endpoints else 'docs/recovery.md' }}.
+      {{ 'docs/reference/etcd.md' if map_server_etcd_endpoints else 'docs/operate/recovery.md' }}.
     quiet: true

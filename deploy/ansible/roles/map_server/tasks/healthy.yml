@@ -25,7 +25,7 @@
 
 - name: Record the server's role and running release
   ansible.builtin.set_fact:
-    # On etcd the leader only does housekeeping, so its restart needs no transfer.
+    # On etcd the leader only does housekeeping, so its restart needs no leadership transfer.
     map_server_leads: >-
       {{ map_server_etcd_endpoints | length == 0
          and (map_server_status.stdout | from_json).leader == map_server_name

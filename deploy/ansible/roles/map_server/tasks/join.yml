@@ -2,7 +2,7 @@
 - name: Find a server that can invite
   ansible.builtin.import_tasks: contact.yml
 
-# The inventory may point at the wrong machine, so only an operator's word replaces a server.
+# The inventory may point at the wrong machine, so a server is replaced only on explicit request.
 - name: Refuse a name that the cluster has already
   ansible.builtin.assert:
     that: map_server_name not in map_server_contact.servers

@@ -9,7 +9,7 @@
     fail_msg: >-
       map_server_etcd_endpoints, map_server_etcd_prefix: {{ inventory_hostname }} keeps its log
       {{ 'in etcd below ' ~ map_server_prefix_in_use if map_server_prefix_in_use else 'on its own disk' }},
-      and a deployment does not move it. Undo the change, or see "Use etcd" in docs/ansible.md.
+      and a deployment does not move it. Undo the change, or see "Use etcd" in docs/deploy/ansible.md.
     quiet: true
   vars:
     map_server_prefix_in_use: >-
@@ -17,7 +17,7 @@
          if 'etcd' in common_machine.server.settings else '' }}
   when: common_machine.server.is_member and common_machine.server.settings | length > 0
 
-# `make ansible` in another clone makes another key, which the operator's safe copy is not.
+# `make ansible` in another clone generates another key, of which the operator has no safe copy.
 - name: Refuse another key for the backups
   ansible.builtin.fail:
     msg: >-

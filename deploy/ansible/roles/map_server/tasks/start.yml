@@ -1,5 +1,5 @@
 ---
-# Ready means a quorum: servers that start together must not wait for each other here.
+# Readiness needs a quorum: servers that start together must not wait for each other here.
 - name: Start the server
   wgmap.rollout.unit:
     name: wgmap-server

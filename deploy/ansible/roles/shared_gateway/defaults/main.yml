@@ -11,7 +11,7 @@ shared_gateway_servers: []
 # The file with the certificates of that API, on the control host. If empty, the system's.
 shared_gateway_ca_file: "{{ inventory_dir }}/api.crt"
 
-# The interface on which keepalived moves the address. If empty, something else must move it.
+# The interface on which keepalived runs VRRP. If empty, other software must move the address.
 shared_gateway_interface: ""
 shared_gateway_vrrp_id: 67
 

@@ -33,7 +33,7 @@
         msg: >-
           shared_gateway_seat: the token of {{ inventory_hostname }} was revoked, or a restore has lost it. Take the
           machine out of the inventory, or give it a new token with -e common_overwrite=true
-      # The machine's own word is not enough: a thief could delete the file.
+      # The machine's own report is not trusted: an attacker could delete the file.
       when:
         - shared_gateway_seat_tokens == [] and not common_overwrite | bool
         - shared_gateway_has_token or shared_gateway_subject in shared_gateway_deployed

@@ -41,5 +41,5 @@
     agent_group_address: "{{ shared_gateway_address }}"
     agent_group_interface: "{{ shared_gateway_interface }}"
     agent_group_vrrp_id: "{{ shared_gateway_vrrp_id }}"
-    # The check asks no tenant's agent: one tenant could otherwise make all others fail over.
+    # The check queries no tenant's agent: one tenant could otherwise make all others fail over.
     agent_group_check: /usr/bin/systemctl --quiet is-active wgmap-tenants

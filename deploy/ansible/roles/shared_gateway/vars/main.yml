@@ -8,7 +8,7 @@ shared_gateway_other_machines: >-
   {{ groups.shared_gateways | difference([inventory_hostname]) | sort | map('extract', hostvars)
      | selectattr('shared_gateway_address', 'equalto', shared_gateway_address) | map(attribute='inventory_hostname') }}
 
-# The parts of tenants.toml, by the variable that decides each. An empty string says nothing.
+# The parts of tenants.toml, by the variable that decides each. An empty string means unset.
 shared_gateway_file_parts:
   shared_gateway_name: {gateway: "{{ shared_gateway_name }}", token_file: /etc/wgmap/tenants.token}
   shared_gateway_seat: {seat: "{{ shared_gateway_seat | int }}"}

@@ -1,4 +1,4 @@
-"""The age of rights across a reboot, which the simulator's clock lacks, and its settings."""
+"""The maximum age of cached access rights: its settings, and its course across a reboot."""
 
 import random
 
@@ -32,7 +32,7 @@ def start(saved: Saved, wall_time: float, uptime_s: float) -> Bound:
         pytest.param(-9000, 20, 0, id="reboot, clock set back"),
     ],
 )
-def test_a_start_continues_from_the_saved_age(
+def test_the_age_of_cached_rights_continues_from_the_saved_value_after_a_restart(
     clock_change_s: float, uptime_s: float, left_s: float
 ) -> None:
     saved = Saved(nonce=1)
@@ -42,7 +42,7 @@ def test_a_start_continues_from_the_saved_age(
     assert bound.has_expired(uptime_s + left_s - 1) == (left_s == 0)
 
 
-def test_a_bound_that_leaves_no_time_for_an_outage_is_refused() -> None:
+def test_an_enforced_maximum_age_too_short_for_an_outage_is_refused() -> None:
     assert not check({"max_age_hours": 1.0}, CacheSection, "agent.toml").enforce_max_age
     check({"max_age_hours": 2.0, "enforce_max_age": True}, CacheSection, "agent.toml")
     with pytest.raises(ConfigError, match="max_age_hours of at least 2"):

@@ -1,4 +1,4 @@
-"""Probes, and the registration of the endpoints that they discover, at real responders."""
+"""NAT probes, and the registration of the discovered public endpoints, at real responders."""
 
 from dataclasses import replace
 from ipaddress import IPv6Address, ip_address
@@ -125,7 +125,7 @@ def site() -> Site:
     ],
     ids=["multihomed", "a NAT with public addresses inside", "IPv6 beside a NAT", "IPv6 only"],
 )
-def test_every_address_is_registered_as_it_is_seen(
+def test_each_address_is_registered_with_the_public_endpoint_that_servers_observe(
     site: Site, underlay: Addresses, expected: list[str]
 ) -> None:
     site.move(*underlay)
@@ -144,14 +144,18 @@ def test_without_a_nat_there_are_no_further_probes_and_renewals_are_identical(si
 
 
 @pytest.mark.parametrize("dead", ["ms1", "ms2", "ms3", IPV6])
-def test_a_move_waits_one_round_trip_whatever_is_dead(site: Site, dead: str | IPAddress) -> None:
+def test_registering_a_move_waits_one_round_trip_despite_dead_servers_or_addresses(
+    site: Site, dead: str | IPAddress
+) -> None:
     site.move(IPV4, IPV6)
     site.dead.add(dead)
     site.move(AWAY, IPV6, seconds=RTT_S + STEP_S + 1e-6)
     assert site.stored() == ["198.51.100.11:51820", "[2001:db8::b]:51820"]
 
 
-def test_a_host_without_answers_is_registered_and_gets_its_endpoint_later(site: Site) -> None:
+def test_a_host_with_unanswered_probes_registers_and_adds_its_public_endpoint_later(
+    site: Site,
+) -> None:
     site.dead.add(IPV4)
     site.move(IPV4)
     assert site.agent.registration.is_registered(site.now)
@@ -162,7 +166,7 @@ def test_a_host_without_answers_is_registered_and_gets_its_endpoint_later(site: 
 
 
 @pytest.mark.parametrize("deaf", ["ms1", "ms2", "ms3"])
-def test_a_nat_that_shows_each_server_another_port_causes_no_churn(site: Site, deaf: str) -> None:
+def test_a_symmetric_nat_causes_no_registration_churn(site: Site, deaf: str) -> None:
     site.nat_ports = {"ms1": 40_001, "ms2": 40_002, "ms3": 40_003}
     site.deaf = {deaf}
     site.move(CAMPUS, seconds=3.0)  # A host that starts is slow to ask a second server.
@@ -175,7 +179,7 @@ def test_a_nat_that_shows_each_server_another_port_causes_no_churn(site: Site, d
     assert (site.stored(), site.commits()) == ([endpoint], 2)
 
 
-def test_a_nat_that_has_restarted_is_noticed(site: Site) -> None:
+def test_the_new_public_endpoint_is_registered_after_a_nat_restart(site: Site) -> None:
     site.move(CAMPUS)
     site.nat_ports = dict.fromkeys(site.responders, 41_000)
     site.run(25.0)
@@ -201,7 +205,7 @@ def test_cookies_of_responders_that_have_restarted_are_replaced(site: Site) -> N
     assert site.stored() == ["192.0.2.11:51820"]
 
 
-def test_cookies_are_renewed_while_nothing_is_committed(site: Site) -> None:
+def test_probe_cookies_are_renewed_while_the_registration_cannot_be_committed(site: Site) -> None:
     site.deaf = set(site.responders)
     site.move(IPV4, seconds=200.0)
     site.deaf.clear()
@@ -209,7 +213,7 @@ def test_cookies_are_renewed_while_nothing_is_committed(site: Site) -> None:
     assert (site.stored(), site.commits()) == (["192.0.2.11:51820"], 1)
 
 
-def test_a_mapping_that_has_expired_comes_back_with_its_endpoint(site: Site) -> None:
+def test_an_expired_mapping_is_registered_again_with_its_public_endpoint(site: Site) -> None:
     site.move(IPV4)
     site.driver.done(Expire(1e6, (1,)))
     site.run(310.0)

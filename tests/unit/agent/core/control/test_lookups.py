@@ -55,7 +55,9 @@ def test_a_request_names_its_sender_its_destination_and_its_purpose() -> None:
 
 
 @pytest.mark.parametrize("host", ["10.66.2.1/32", "fd66::2/128"])
-def test_the_first_contact_finds_its_template(host: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_map_request_template_is_prebuilt_for_the_first_lookup(
+    host: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     encoder = RequestEncoder(IDENTITY)
     expected = codec.encode(encoder.build(net(host), NONCE))
     monkeypatch.delattr(codec, "encode")
@@ -67,7 +69,7 @@ REQUESTS = st.tuples(ADDRESSES, st.sampled_from([0, 24, 128]), st.integers(0, 2*
 
 
 @given(tenant=st.sampled_from([0, 7]), requests=st.lists(REQUESTS, min_size=8))
-def test_the_templates_agree_with_the_general_encoder(
+def test_map_requests_from_templates_equal_those_of_the_general_encoder(
     tenant: int, requests: list[tuple[bytes, int, int]]
 ) -> None:
     encoder = RequestEncoder(replace(IDENTITY, tenant=tenant))
@@ -76,7 +78,7 @@ def test_the_templates_agree_with_the_general_encoder(
         assert encoder.encode(prefix, nonce) == codec.encode(encoder.build(prefix, nonce))
 
 
-def test_all_servers_are_asked_until_one_is_measured_and_then_only_the_preferred_one() -> None:
+def test_lookups_go_to_all_servers_until_an_rtt_is_known_and_then_to_the_preferred_server() -> None:
     control = Control()
     control.lookups.start(0.0, TARGET, NONCE)
     assert sorted(asked_servers(control)) == ["ms1", "ms2", "ms3"]
@@ -116,7 +118,7 @@ def test_the_first_repeat_goes_to_the_remaining_server_and_the_second_to_all() -
     assert sorted(asked_servers(control)) == ["ms1", "ms2", "ms3"]
 
 
-def test_after_a_slow_reply_timeouts_are_long_and_ask_one_server_until_a_reply_is_quick() -> None:
+def test_a_slow_reply_causes_long_timeouts_and_single_retries_until_a_reply_is_quick() -> None:
     control = Control()
     best = control.measured(RTT)
     control.lookups.start(1.0, TARGET, NONCE)
@@ -152,14 +154,14 @@ def test_after_a_failed_handshake_every_server_is_asked() -> None:
     assert sorted(asked_servers(control)) == ["ms1", "ms2", "ms3"]
 
 
-def test_lookups_are_limited() -> None:
+def test_a_lookup_beyond_the_pending_limit_is_refused_and_counted() -> None:
     control = Control(Settings(max_lookups=1))
     assert control.lookups.start(0.0, TARGET, NONCE)
     assert not control.lookups.start(0.0, net("10.66.3.1/32"), NONCE + 1)
     assert control.counters["lookup_limit_reached"] == 1
 
 
-def test_a_scan_is_paced_though_its_lookups_end_at_once() -> None:
+def test_an_address_scan_is_rate_limited_even_if_its_lookups_end_at_once() -> None:
     control = Control(Settings(max_lookups=10, lookups_per_s=4))
 
     def admitted(now: float) -> int:
@@ -173,7 +175,7 @@ def test_a_scan_is_paced_though_its_lookups_end_at_once() -> None:
     assert control.lookups.start(100.0, TARGET, DOUBT + 5), "a revalidation is never paced"
 
 
-def test_retries_are_paced_too_but_every_server_is_asked_once() -> None:
+def test_lookup_retries_are_rate_limited_but_every_server_is_queried_once() -> None:
     control = Control(Settings(max_lookups=40, lookups_per_s=4))
     control.measured(RTT)
     for number in range(20):
@@ -230,7 +232,7 @@ def test_a_non_authoritative_answer_is_used_if_no_better_one_comes() -> None:
     assert [answer is not None for answer in answers] == [False, False, True]
 
 
-def test_a_reply_that_took_longer_than_any_line_explains_has_no_authority() -> None:
+def test_a_reply_delayed_beyond_any_plausible_rtt_is_not_authoritative() -> None:
     control = Control()
     control.lookups.start(0.0, TARGET, NONCE)
     late = [
@@ -283,7 +285,7 @@ def known(key: bytes = LOW_KEY, prefix: str = str(TARGET), confirmed: float = 5.
     )
 
 
-def test_a_known_peer_answers_when_no_server_does() -> None:
+def test_a_lookup_falls_back_to_the_peer_cache_when_no_server_answers() -> None:
     control = Control()
     control.known_peers.add(known())
     control.lookups.start(10.0, TARGET, NONCE)
@@ -364,7 +366,7 @@ def test_a_known_peer_replaces_those_with_its_key_its_id_or_its_prefix() -> None
 
 
 def cost_of_changes(size: int) -> int:
-    """Return the calls that it takes to add, change and remove a peer in a full cache."""
+    """Return the function calls needed to add, change and remove a peer in a full cache."""
     saved = Saved(peers=tuple(map(numbered_peer, range(1, size + 1))))
     cache = Control(Settings(max_known_peers=size), saved=saved).known_peers
     peer = known()
@@ -380,14 +382,14 @@ def cost_of_changes(size: int) -> int:
     return calls
 
 
-def test_changing_a_known_peer_reads_no_others() -> None:
+def test_the_cost_of_a_peer_cache_update_is_independent_of_the_cache_size() -> None:
     assert cost_of_changes(1000) < 1.5 * cost_of_changes(10)
 
 
 # ----------------------------------------------------------------------------------------- traces
 
 
-def test_an_operator_gets_the_reply_and_the_report_of_each_server() -> None:
+def test_a_traced_lookup_records_the_reply_and_the_report_of_each_server() -> None:
     control = Control()
     eid = ipaddress.ip_address("10.66.2.1")
     traces = {trace.name: trace for trace in control.traces.start(1.0, eid, NONCE)}

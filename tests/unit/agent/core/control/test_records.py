@@ -134,7 +134,7 @@ def test_revoked_peers_are_limited_and_the_oldest_is_evicted() -> None:
         (7, mark(5, since=5), 5),  # the cluster came back from a backup
     ],
 )
-def test_the_revocation_number_advances_only_without_a_gap(
+def test_the_revocation_sequence_number_advances_only_without_a_gap(
     known: int | None, received: object, number: int
 ) -> None:
     records = Control(saved=Saved(revocation=known)).records
@@ -145,7 +145,7 @@ def test_the_revocation_number_advances_only_without_a_gap(
 # -------------------------------------------------------------------------------------- endpoints
 
 
-def test_the_lowest_priority_comes_first_and_the_rest_in_order() -> None:
+def test_endpoints_are_ordered_by_ascending_locator_priority() -> None:
     offered = [
         locator(address="192.0.2.1", priority=3),
         locator(address="192.0.2.2", priority=1),
@@ -164,7 +164,7 @@ def test_endpoints_of_our_own_families_are_preferred() -> None:
     assert records.read(1.0, [both]).mappings[0].endpoints == (at("2001:db8::1"),)
 
 
-def test_agents_spread_by_weight_and_each_keeps_its_choice() -> None:
+def test_agents_spread_over_locators_by_weight_and_each_keeps_its_choice() -> None:
     offered = [locator(address="192.0.2.1", weight=75), locator(address="192.0.2.2", weight=25)]
     choices = [order_endpoints(offered, IPv6Address(number))[0] for number in range(4000)]
     assert 0.72 < choices.count(at("192.0.2.1")) / 4000 < 0.78
@@ -195,7 +195,7 @@ RELAY = Locator(
     ],
     ids=["direct", "worst priority", "eight", "translated", "asked for", "no direct endpoint"],
 )
-def test_the_relay_comes_last_and_is_no_sign_of_a_nat(
+def test_the_relay_is_the_last_endpoint_and_does_not_imply_a_nat(
     locators: tuple[Locator, ...], has_nat: bool
 ) -> None:
     [mapping] = Control().records.read(0.0, [record("10.66.2.1/32", *locators)]).mappings

@@ -1,4 +1,4 @@
-"""The agent's own mapping: registered, renewed, moved, its nonce recovered."""
+"""The registration of the agent's own mapping: renewals, moves, and recovery of a lost nonce."""
 
 import ipaddress
 from dataclasses import replace
@@ -31,7 +31,7 @@ ADDRESSES = tuple(
 
 
 def registers(control: Control, changed: float = -1.0) -> list[tuple[str, MapRegister]]:
-    """Return the sent Map-Registers, also those that wait for the device after a change."""
+    """Return the sent Map-Registers, including those that a change delays briefly."""
     control.on_timer(changed + 0.005)
     return [(name, one) for name, one in control.sent() if isinstance(one, MapRegister)]
 
@@ -45,7 +45,7 @@ def started(saved: Saved | None = None) -> tuple[Control, str, MapRegister]:
 
 
 def answer(register: MapRegister, nonce: int | None = None, *records: Record) -> MapNotify:
-    """The server's answer: it repeats the I field (RFC 9301)."""
+    """Return the server's Map-Notify for a Map-Register. It repeats the I field (RFC 9301)."""
     number = register.nonce if nonce is None else nonce
     return MapNotify(number, records or register.records, xtr=register.xtr)
 
@@ -58,7 +58,7 @@ def test_the_whole_mapping_is_registered_with_the_next_nonce() -> None:
     assert (at.address, at.port, at.key) == (UNDERLAY[0], IDENTITY.data_port, OWN_KEY)
 
 
-def test_it_is_renewed_with_the_same_bytes_up_to_a_fifth_earlier() -> None:
+def test_a_registration_is_renewed_with_the_same_bytes_and_up_to_20_percent_jitter() -> None:
     control, name, register = started()
     now = 0.1
     control.receive(now, name, answer(register))
@@ -85,7 +85,7 @@ def test_a_host_that_starts_waits_a_second_for_the_first_server() -> None:
     assert 1.0 < control.registers_at() < 2.7
 
 
-def test_the_next_server_is_asked_soon_and_then_less_and_less_often() -> None:
+def test_an_unanswered_map_register_goes_to_the_next_server_soon_and_then_backs_off() -> None:
     control, name, register = started()
     control.receive(0.005, name, answer(register))
     control.register(0.005, ADDRESSES)
@@ -135,7 +135,9 @@ def longest_wait_s(control: Control, now: float) -> float:
 
 
 @pytest.mark.parametrize("is_answered", [False, True])
-def test_only_an_unanswered_new_key_is_repeated_often(*, is_answered: bool) -> None:
+def test_only_an_unacknowledged_new_key_is_retransmitted_with_a_short_backoff(
+    *, is_answered: bool
+) -> None:
     """Peers may have the new key already, and then drop the old one."""
     control, name, register = started()
     control.receive(0.1, name, answer(register))
@@ -160,7 +162,7 @@ def problems(control: Control, now: float) -> list[str]:
     return [one.what for one in control.context.problems.all(now)]
 
 
-def test_a_greater_nonce_than_was_ever_sent_is_a_clones() -> None:
+def test_a_stored_nonce_above_any_sent_nonce_is_reported_as_a_cloned_host() -> None:
     control, name, register = started()
     control.receive(0.1, name, answer(register))
     clones = replace(register.records[0], locators=(locator(OWN_KEY),))
@@ -178,7 +180,9 @@ def test_a_greater_nonce_than_was_ever_sent_is_a_clones() -> None:
 
 
 @pytest.mark.parametrize("case", ["restart", "late", "repeated", "backup", "recovered", "moved"])
-def test_what_is_no_clone(case: str) -> None:
+def test_restarts_backups_and_late_or_repeated_answers_are_not_reported_as_a_clone(
+    case: str,
+) -> None:
     control, name, register = started(Saved(nonce=41))
     if case == "restart":  # the disk was restored, or took no newer nonce
         control.receive(0.1, name, answer(register, 50))
@@ -206,7 +210,7 @@ def test_what_is_no_clone(case: str) -> None:
     assert problems(control, 60.0) == []
 
 
-def test_the_same_nonce_with_another_content_is_not_ours() -> None:
+def test_an_answer_with_our_nonce_but_other_content_causes_a_new_registration() -> None:
     control, name, register = started()
     other = replace(register.records[0], locators=(locator(HIGH_KEY),))
     control.receive(0.1, name, answer(register, None, other))
@@ -222,7 +226,7 @@ def test_a_server_may_take_fewer_addresses_than_were_registered() -> None:
     assert control.registration.is_registered(0.1)
 
 
-def test_old_answers_and_notifications_change_nothing() -> None:
+def test_stale_answers_and_notifications_do_not_acknowledge_a_registration() -> None:
     control, name, register = started(Saved(nonce=41))
     control.receive(0.1, name, answer(register, 41))
     control.receive(0.1, name, MapNotify(1 << 63, register.records))
@@ -230,7 +234,7 @@ def test_old_answers_and_notifications_change_nothing() -> None:
     assert registers(control) == []
 
 
-def test_it_is_renewed_when_all_servers_were_gone_and_a_new_responder_answers() -> None:
+def test_a_registration_is_renewed_when_a_restarted_server_answers_after_a_total_outage() -> None:
     control, name, register = started()
     control.receive(0.1, name, answer(register))
     control.lookups.start(1.0, TARGET, CONTACT + 9)
@@ -252,7 +256,7 @@ def test_an_unanswered_renewal_is_repeated_when_a_server_is_back() -> None:
     assert control.registers_at() <= now + 1.0
 
 
-def test_ranks_of_own_addresses() -> None:
+def test_own_addresses_get_default_or_configured_priorities_and_weights() -> None:
     assert [(str(a), p, w) for a, p, w in rank_addresses(ADDRESSES, ())] == [
         ("192.0.2.11", 1, 100),
         ("198.51.100.11", 2, 100),
@@ -271,7 +275,7 @@ def test_ranks_of_own_addresses() -> None:
     ]
 
 
-def test_ranks_are_registered() -> None:
+def test_a_configured_priority_and_weight_appear_in_the_map_register() -> None:
     control = Control(identity=replace(IDENTITY, ranks=((net("192.0.2.0/24"), 4, 9),)))
     control.register(0.0, UNDERLAY)
     ((_, register),) = registers(control, 0.0)

@@ -1,9 +1,9 @@
-"""The agent repeats its report until the log has it."""
+"""The agent retransmits its report to the map servers until it is committed."""
 
 import random
 
 from support.core_control import EPOCH, IDENTITY
-from wgmap.protocol.following import Answer, Assignment, Notice, Report, decode_report
+from wgmap.protocol.assignments import Answer, Assignment, Notice, Report, decode_report
 from wgmap_agent.core.context import Context
 from wgmap_agent.core.control.records import RecordReader
 from wgmap_agent.core.control.reports import Reports

@@ -1,4 +1,4 @@
-"""The map servers: which there are, which lives, and which is asked."""
+"""The agent's view of the map servers: their list, liveness, and order of preference."""
 
 from dataclasses import replace
 from ipaddress import IPv6Address, ip_address
@@ -32,7 +32,7 @@ FIRST, SECOND = b"first incarnatio", b"second incarnati"
 
 
 def row(server: ServerInfo, **fields: object) -> Record:
-    """A server as the servers describe it."""
+    """Return the record of a map server in the cluster's list of servers."""
     literals = expand(server.endpoints, {})
     locators = tuple(Locator(*endpoint, server.control_key) for endpoint in literals)
     values: dict[str, object] = {"ttl_minutes": 60, "authoritative": True, **fields}
@@ -54,7 +54,7 @@ def quiet() -> Control:
 # ----------------------------------------------------------------------------------------- messages
 
 
-def test_only_servers_are_listened_to() -> None:
+def test_datagrams_from_unknown_sources_and_invalid_messages_are_dropped_and_counted() -> None:
     control = Control()
     data = codec.encode(MapReply(1, (record(),)))
     assert control.servers.received(0.0, IPv6Address("fd77:676d:6170::bb"), data) is None
@@ -68,11 +68,11 @@ def test_only_servers_are_listened_to() -> None:
     }
 
 
-def test_a_notification_is_acknowledged_with_what_is_known_now() -> None:
+def test_a_notification_is_acknowledged_with_the_current_sync_token() -> None:
     control = Control(saved=Saved(revocation=7))
     control.subscriptions.unsubscribe(SERVER_LIST)
     control.receive(0.0, "ms1", MapNotify(99, (revocation(),), xtr=mark(9, 7, FIRST).xtr()))
-    assert not control.sent()  # it can wait, what packets wait for can't
+    assert not control.sent()  # The ACK can wait; messages that packets wait for cannot.
     control.on_timer(0.005)
     ((name, ack),) = control.sent()
     assert isinstance(ack, MapNotifyAck)
@@ -101,12 +101,12 @@ def test_each_server_gets_its_own_incarnation_and_the_last_revocation() -> None:
 # --------------------------------------------------------------------------------------- preference
 
 
-def test_agents_spread_over_the_servers() -> None:
+def test_agents_spread_their_preference_over_equally_good_servers() -> None:
     first = [Control(seed=seed).order(0.0)[0] for seed in range(300)]
     assert min(first.count(one.name) for one in SERVERS) > 60
 
 
-def test_a_server_that_owes_an_answer_is_asked_last_and_is_unresponsive_after_a_second() -> None:
+def test_a_silent_server_is_ranked_last_and_is_unresponsive_after_a_second() -> None:
     control = Control()
     best = control.measured(0.04)
     control.lookups.start(1.0, TARGET, CONTACT + 5)
@@ -123,13 +123,13 @@ def test_a_server_that_owes_an_answer_is_asked_last_and_is_unresponsive_after_a_
     assert not control.servers.is_alone
 
 
-def test_far_servers_come_behind_the_others() -> None:
+def test_servers_with_a_long_rtt_are_ranked_last() -> None:
     control = Control()
     control.measured(0.02, 0.03, 0.2)
     assert control.order(1.0)[-1] == "ms3"
 
 
-def test_a_reply_that_waited_for_something_else_measures_nothing() -> None:
+def test_a_reply_delayed_by_a_handshake_restart_or_retransmission_is_no_rtt_sample() -> None:
     control = quiet()
     one = control.server("ms1")
     assert one.rtt is None
@@ -157,7 +157,7 @@ def resets(control: Control) -> dict[str, int]:
     return found
 
 
-def test_an_unanswered_control_tunnel_is_reset_after_one_second_then_less_and_less_often() -> None:
+def test_a_silent_control_tunnel_is_reset_after_one_second_and_then_with_backoff() -> None:
     control = Control()
     control.lookups.start(0.0, TARGET, CONTACT + 5)
     control.run(0.0, 0.9)
@@ -206,7 +206,7 @@ def test_a_server_that_ignores_a_trace_is_tested_for_liveness() -> None:
     assert [server.unresponsive for server in control.servers.all] == [False, False, True]
 
 
-def test_an_idle_agent_asks_each_server_seldom_and_leaves_its_tunnel_alone() -> None:
+def test_an_idle_agent_seldom_pings_each_server_and_resets_no_control_tunnel() -> None:
     control = quiet()
     control.measured()
     control.sent()
@@ -214,7 +214,7 @@ def test_an_idle_agent_asks_each_server_seldom_and_leaves_its_tunnel_alone() -> 
     assert set(resets(control).values()) == {0}
 
 
-def test_the_device_is_read_within_a_second_for_others_may_change_it() -> None:
+def test_the_control_interface_is_polled_within_a_second_to_detect_foreign_changes() -> None:
     control = Control()
     control.measured()
     polls = 0
@@ -273,7 +273,7 @@ def test_a_list_with_a_record_that_cannot_be_used_changes_nothing(bad: Record) -
     assert control.counters["server_list_rejected"] == 1
 
 
-def test_a_non_authoritative_list_only_says_that_something_changed() -> None:
+def test_a_non_authoritative_server_list_is_only_a_hint_and_is_not_applied() -> None:
     control = Control()
     control.receive(1.0, "ms1", MapNotify(5, (row(SERVERS[0], authoritative=False),)))
     assert len(names(control)) == 3
@@ -291,7 +291,7 @@ def test_configured_servers_are_tried_again_when_all_others_are_gone() -> None:
     assert len(names(control)) == 4
 
 
-def test_servers_that_moved_are_tried_as_learnt_and_as_configured() -> None:
+def test_silent_servers_are_tried_at_both_their_learned_and_configured_endpoints() -> None:
     learnt = tuple(
         replace(info, endpoints=(HostPort(info.endpoints[0].host, 9),)) for info in SERVERS
     )
@@ -406,7 +406,9 @@ def test_the_name_of_a_silent_server_is_resolved_again() -> None:
 
 
 @pytest.mark.parametrize("working", [OLD, NEW])
-def test_a_new_address_of_a_name_is_used_at_once_only_if_it_answers(working: Endpoint) -> None:
+def test_a_new_address_of_a_servers_dns_name_is_used_at_once_only_if_it_answers(
+    working: Endpoint,
+) -> None:
     control = named(named().saved)
     resolve(control, 0.01, NEW)
     control.answer(0.02, next(probe for probe in control.probes() if probe.destination == working))
@@ -414,14 +416,14 @@ def test_a_new_address_of_a_name_is_used_at_once_only_if_it_answers(working: End
     assert tunnel_endpoint(control) == working
 
 
-def test_an_answer_inside_the_overlay_does_not_displace_the_real_address() -> None:
+def test_a_dns_answer_inside_the_overlay_does_not_replace_a_servers_real_address() -> None:
     control = named()
     control.run(0.0, 5.0)
     resolve(control, 5.0, Endpoint.parse("10.66.0.1:51822"))
     assert tunnel_endpoint(control) == OLD
 
 
-def test_names_are_learned_from_the_list_of_servers() -> None:
+def test_dns_names_of_servers_are_learned_from_the_server_list() -> None:
     control = Control()
     keyed = (locator(NAMED.control_key, "0.0.0.0", priority=255),)
     listed = replace(row(NAMED), locators=keyed, server_endpoints=NAMED.endpoints)

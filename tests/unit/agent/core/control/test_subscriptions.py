@@ -84,7 +84,7 @@ def test_a_restarted_server_has_lost_its_subscriptions() -> None:
     assert len(run_refreshes(control, 40.0, [PEER])) == 1
 
 
-def test_news_of_the_servers_does_not_put_off_a_refresh() -> None:
+def test_a_change_of_the_servers_does_not_postpone_a_mapping_refresh() -> None:
     control = subscribed([PEER], "ms1")
     control.subscriptions.on_servers_changed(2.24, control.server("ms3"))
     assert len(run_refreshes(control, 2.25, [PEER])) == 1
@@ -131,7 +131,7 @@ def test_an_unconfirmed_mapping_expires_and_cannot_be_prolonged() -> None:
     assert control.expired == [(500.0, LOW_KEY)]
 
 
-def test_the_prefixes_of_a_peer_take_turns() -> None:
+def test_refreshes_look_up_the_prefixes_of_a_peer_round_robin() -> None:
     """The answer about a prefix that the peer has lost says nothing about the peer."""
     control = subscribed([])
     prefixes = {net("10.66.2.1/32"): 0, net("10.66.3.1/32"): 0}
@@ -173,7 +173,7 @@ def calls_after_two_servers_fail(peer_count: int) -> int:
 
 
 @pytest.mark.slow
-def test_the_loss_of_two_servers_takes_time_in_proportion_to_the_peers() -> None:
+def test_refreshing_after_the_loss_of_two_servers_costs_time_linear_in_the_peers() -> None:
     # A step for each pair of peers would make the factor 100.
     assert calls_after_two_servers_fail(3_000) < 15 * calls_after_two_servers_fail(300)
 

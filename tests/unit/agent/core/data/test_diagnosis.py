@@ -60,11 +60,13 @@ def silent_tunnel() -> Tunnel:
         ),
     ],
 )
-def test_a_peer_for_which_no_packet_waits_is_no_problem(events: tuple[Event, ...]) -> None:
+def test_an_unreachable_peer_without_waiting_packets_is_not_reported(
+    events: tuple[Event, ...],
+) -> None:
     assert diagnose(60.0, tunnel_after(*events), SETTINGS) is None
 
 
-def test_a_reset_that_the_peer_begins_and_abandons_is_no_problem() -> None:
+def test_a_reset_that_the_peer_begins_and_abandons_is_not_reported() -> None:
     tunnel = tunnel_after()
     tunnel.on_sync(0.0, Sync(4, 0, Step.OFF))
     tunnel.on_sync(0.01, Sync(4, tunnel.handshake.agreement.ours, Step.OFF))
@@ -82,7 +84,7 @@ def test_a_pending_tunnel_becomes_a_problem_after_a_while() -> None:
     assert "control.relay" in problem.fix
 
 
-def test_a_peer_is_called_by_its_name() -> None:
+def test_the_report_of_an_unreachable_peer_uses_the_peers_name() -> None:
     problem = problem_of(tunnel_after(Event.PACKET, mapping=replace(MAPPING, name="printer")))
     assert problem.peer == "printer"
     assert problem.what.startswith("printer cannot be reached")
@@ -107,7 +109,7 @@ def test_a_silent_tunnel_becomes_a_problem_after_all_endpoints_were_tried() -> N
     assert problem_of(tunnel).since_s == 10.0
 
 
-def test_traffic_in_one_direction_is_no_problem_if_the_agent_answers() -> None:
+def test_one_way_traffic_is_not_reported_if_the_peers_agent_answers() -> None:
     tunnel = silent_tunnel()
     tunnel.on_message(3.5)
     assert diagnose(10.0, tunnel, SETTINGS) is None

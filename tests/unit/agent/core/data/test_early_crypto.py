@@ -1,4 +1,4 @@
-"""Messages from agent to agent: who can read them, and that nothing else passes."""
+"""The encryption of early messages: only the peer decrypts them, and altered ones are rejected."""
 
 import pytest
 from hypothesis import given
@@ -15,7 +15,7 @@ HEADER = Header(MessageType.PACKET, 7, 3 << 62 | 99)
 MESSAGE = bytes.fromhex("e100000000000007c000000000000063")
 
 
-def test_the_other_one_reads_it_and_answers() -> None:
+def test_the_peer_decrypts_an_early_message_and_its_answer_is_decrypted_too() -> None:
     [asker] = Secrets(ONE).seals(HEADER.contact, OTHER.public, asked=True)
     [peer] = Secrets(OTHER).seals(HEADER.contact, ONE.public, asked=False)
     data = asker.seal(*HEADER[:2], b"packet")
@@ -29,7 +29,7 @@ def test_the_other_one_reads_it_and_answers() -> None:
 
 @pytest.mark.parametrize("contact", [98, HEADER.contact])
 @pytest.mark.parametrize("asked", [True, False])
-def test_another_contact_another_role_and_another_peer_read_nothing(
+def test_decryption_fails_with_another_contact_id_role_or_peer_key(
     contact: int, asked: bool
 ) -> None:
     [asker] = Secrets(ONE).seals(HEADER.contact, OTHER.public, asked=True)
@@ -41,7 +41,7 @@ def test_another_contact_another_role_and_another_peer_read_nothing(
 
 
 @given(at=st.integers(0, 37), bit=st.integers(0, 7))
-def test_every_bit_counts(at: int, bit: int) -> None:
+def test_a_message_with_any_flipped_bit_fails_authentication(at: int, bit: int) -> None:
     [asker] = Secrets(ONE).seals(HEADER.contact, OTHER.public, asked=True)
     [peer] = Secrets(OTHER).seals(HEADER.contact, ONE.public, asked=False)
     data = bytearray(asker.seal(*HEADER[:2], b"packet"))
@@ -49,7 +49,7 @@ def test_every_bit_counts(at: int, bit: int) -> None:
     assert peer.open(bytes(data)) is None
 
 
-def test_both_own_keys_are_known_while_a_new_one_is_registered() -> None:
+def test_both_own_data_keys_decrypt_messages_during_a_key_rotation() -> None:
     own, new = Secrets(ONE), key_of(5)
     own.add(new)
     assert own.seals(HEADER.contact, OTHER.public, asked=True)[0].open(b"x" * 40) is None
@@ -64,11 +64,11 @@ def test_both_own_keys_are_known_while_a_new_one_is_registered() -> None:
 
 
 @pytest.mark.parametrize("key", [bytes(32), b"\x01" + bytes(31)])
-def test_a_key_without_a_secret_has_no_seal(key: bytes) -> None:
+def test_a_low_order_public_key_yields_no_session_keys(key: bytes) -> None:
     assert Secrets(ONE).seals(HEADER.contact, PublicKey(key), asked=True) == []
 
 
 @given(st.binary(max_size=64))
-def test_any_bytes_are_read_without_an_error(data: bytes) -> None:
+def test_parsing_arbitrary_bytes_as_a_header_raises_no_exception(data: bytes) -> None:
     header = read_header(data)
     assert header is None or len(data) >= 32

@@ -1,4 +1,4 @@
-"""Limits of packets that wait, and what is rejected; random events never raise."""
+"""The queue of packets without a tunnel: its limits, anti-spoofing, and random input."""
 
 import ipaddress
 import random
@@ -36,7 +36,7 @@ def early_messages(sent: list[Captured], sender: Host) -> list[bytes]:
     ]
 
 
-def test_so_many_packets_wait_for_one_peer_and_for_all() -> None:
+def test_the_packet_queue_has_a_per_peer_limit_and_a_total_limit() -> None:
     lab, alice, bob = pair(max_early_packets=10, max_queued_packets=15)
     pings = [alice.app.ping(bob.eid) for _ in range(12)]
     for _ in range(12):
@@ -48,7 +48,7 @@ def test_so_many_packets_wait_for_one_peer_and_for_all() -> None:
     assert list(alice.app.answered) == pings[:10]
 
 
-def test_dead_peers_leave_room_for_the_first_packets_to_others() -> None:
+def test_packets_for_dead_peers_do_not_crowd_out_first_packets_to_other_peers() -> None:
     lab = start_lab(
         0.02, agents=3, servers=1, settings=Settings(max_early_packets=300, max_queued_packets=300)
     )
@@ -73,15 +73,15 @@ def test_packets_beyond_the_limit_of_a_contact_wait_for_the_tunnel() -> None:
     assert not alice.app.unanswered
 
 
-def test_an_early_packet_carries_the_addresses_of_its_peer_only() -> None:
+def test_an_early_packet_with_spoofed_inner_addresses_is_not_delivered() -> None:
     lab, alice, bob = pair()
     sent = lab.network.capture()
     lab.time_ping(alice, bob)
     header = read_header(early_messages(sent, alice)[0])
     assert header is not None
     [seal] = Secrets(alice.data_secret).seals(header.contact, bob.data_key, asked=True)
-    stranger = ipaddress.ip_address("10.66.9.9")
-    cases = {101: (stranger, bob.eid), 102: (alice.eid, stranger), 103: (alice.eid, bob.eid)}
+    spoofed = ipaddress.ip_address("10.66.9.9")
+    cases = {101: (spoofed, bob.eid), 102: (alice.eid, spoofed), 103: (alice.eid, bob.eid)}
     for number, (source, destination) in cases.items():
         packet = ip_packet(source, destination, ONE_WAY + number.to_bytes(4))
         bob.call(
@@ -116,7 +116,7 @@ def test_the_secret_of_a_peer_is_forgotten_with_its_tunnel() -> None:
     assert not key_pair.shared
 
 
-def test_former_keys_of_peers_are_forgotten() -> None:
+def test_anti_replay_state_for_former_keys_of_peers_stays_bounded() -> None:
     lab, alice, bob = pair(0.0, max_tunnels=2)
     for number in range(3, 8):
         lab.time_ping(alice, bob)
@@ -126,7 +126,7 @@ def test_former_keys_of_peers_are_forgotten() -> None:
     assert len(alice.agent._peers.contacts._newest) <= 2
 
 
-def test_unknown_early_packets_are_kept_for_a_moment_and_few_of_them() -> None:
+def test_early_packets_of_unknown_contacts_are_buffered_briefly_and_up_to_a_limit() -> None:
     lab, alice, _ = pair(max_unknown_packets=5)
     for number in range(9):
         alice.call(alice.agent.on_peer_message, FAR, b"\xe1" + bytes(11) + bytes((number,)) * 40)
@@ -173,7 +173,9 @@ EVENTS = (
     events=st.lists(st.tuples(st.sampled_from(EVENTS), st.integers(0, 1 << 32)), max_size=40),
     recorded=st.booleans(),
 )
-def test_no_event_raises(events: list[tuple[str, int]], recorded: bool) -> None:
+def test_random_and_corrupted_input_raises_no_exception(
+    events: list[tuple[str, int]], recorded: bool
+) -> None:
     """Input from outside is rejected by value, whatever it is and whenever it arrives."""
     lab, alice, bob = pair()
     sent = lab.network.capture()

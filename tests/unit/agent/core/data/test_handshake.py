@@ -57,7 +57,7 @@ def test_a_reset_takes_five_messages_and_then_the_lower_key_initiates(low_asks: 
     assert (low.resets, high.resets) == (1, 1)
 
 
-def test_requests_that_cross_cause_one_reset() -> None:
+def test_simultaneous_reset_requests_cause_a_single_reset() -> None:
     low, high = asking(), asking()
     crossing = high.take_sync()
     high.on_sync(0.0, low.take_sync(), TIMEOUT_S, is_initiator=False)
@@ -67,7 +67,7 @@ def test_requests_that_cross_cause_one_reset() -> None:
     assert (low.resets, high.resets) == (1, 1)
 
 
-def test_a_draining_agent_sends_nothing_even_if_it_is_asked() -> None:
+def test_an_agent_answers_no_reset_request_while_its_interface_drains() -> None:
     low, high = asking(), started()
     high.drain(0.0)
     assert len(exchange(0.01, low, high)) == 1
@@ -80,7 +80,7 @@ def test_a_draining_agent_sends_nothing_even_if_it_is_asked() -> None:
 
 
 @pytest.mark.parametrize("lost", range(4))
-def test_a_lost_message_is_repeated(lost: int) -> None:
+def test_a_reset_completes_by_retransmission_when_a_sync_message_is_lost(lost: int) -> None:
     low, high = asking(), started()
     exchange(0.0, low, high, lost)
     assert not low.is_open
@@ -106,7 +106,7 @@ def test_replayed_messages_cause_no_second_reset() -> None:
     assert (low.resets, high.resets) == (1, 1)
 
 
-def test_an_unanswered_request_backs_off_and_ends_alone_after_five_seconds() -> None:
+def test_an_unanswered_reset_request_backs_off_and_resets_unilaterally_after_5_s() -> None:
     handshake = asking()
     assert run_until_alone(handshake) == pytest.approx([0.0, 0.1, 0.2, 0.4, 0.8, 1.6, 3.2])
     assert handshake.state is HandshakeState.ALONE
@@ -117,7 +117,7 @@ def test_an_unanswered_request_backs_off_and_ends_alone_after_five_seconds() -> 
 def test_syncs_without_consent_delay_the_reset_only_up_to_a_limit(
     last_sync_at: int, alone_at: int
 ) -> None:
-    """The thief of a former key must not keep that key on the interface."""
+    """An attacker with a peer's former key must not keep that key on the interface."""
     handshake = asking()
     for second in range(1, alone_at + 1):
         assert handshake.resets == 0
@@ -129,7 +129,7 @@ def test_syncs_without_consent_delay_the_reset_only_up_to_a_limit(
     assert (handshake.state, handshake.resets) == (HandshakeState.ALONE, 1)
 
 
-def test_an_agent_that_is_alone_stays_open_until_the_peer_is_heard() -> None:
+def test_after_a_unilateral_reset_handshakes_are_accepted_until_the_peer_is_heard() -> None:
     handshake = asking()
     run_until_alone(handshake)
     for _ in range(10):
@@ -167,7 +167,7 @@ def test_an_agent_that_restarts_with_its_clock_set_back_can_still_reset() -> Non
 
 
 @pytest.mark.parametrize("step", Step)
-def test_a_message_survives_encoding(step: Step) -> None:
+def test_a_sync_message_survives_encoding_and_decoding(step: Step) -> None:
     sync = Sync(MAX_NUMBER - 1, 4, step)
     assert Sync.decode(sync.encode()) == sync
 
@@ -183,12 +183,12 @@ def test_a_message_survives_encoding(step: Step) -> None:
         pytest.param(Sync(0, MAX_NUMBER, Step.OFF).encode(), id="echo too large"),
     ],
 )
-def test_an_invalid_message_is_rejected(data: bytes) -> None:
+def test_an_invalid_sync_message_is_rejected(data: bytes) -> None:
     assert Sync.decode(data) is None
 
 
-def test_a_guessed_echo_during_the_drain_is_no_consent() -> None:
-    """Otherwise the thief of a former key could skip the reset that removes that key."""
+def test_a_guessed_echo_number_during_the_drain_is_no_consent_to_a_reset() -> None:
+    """Otherwise an attacker with a former key could skip the reset that removes that key."""
     handshake = started()
     handshake.drain(0.0)
     guess = Sync(0, handshake.agreement.ours, Step.OPEN)
@@ -196,7 +196,7 @@ def test_a_guessed_echo_during_the_drain_is_no_consent() -> None:
     assert not handshake.is_open
 
 
-def test_two_agents_whose_clocks_were_set_back_still_agree() -> None:
+def test_two_agents_whose_clocks_were_set_back_still_agree_on_a_reset() -> None:
     low, high = asking(), asking()
     for handshake in (low, high):
         handshake.agreement.theirs = MAX_NUMBER // 2

@@ -16,7 +16,7 @@ def test_a_few_handshakes_delay_no_retry() -> None:
     assert pacer_after(40).reserve(100.0) == 100.0
 
 
-def test_retries_take_turns_after_a_burst() -> None:
+def test_handshake_retries_are_spaced_out_after_a_burst() -> None:
     pacer = pacer_after(400)
     first = pacer.reserve(100.4)
     assert first == pytest.approx(100.0 + 401 * ATTEMPT_S - BURST_S)

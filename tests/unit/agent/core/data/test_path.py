@@ -86,7 +86,7 @@ def test_the_endpoint_in_use_stays_while_the_servers_name_it() -> None:
     assert path.endpoint == A
 
 
-def test_wireguard_is_followed_but_not_right_after_a_change() -> None:
+def test_wireguards_roamed_endpoint_is_adopted_except_right_after_our_own_change() -> None:
     path = make_path()
     path.on_answer(1.0, B)
     path.on_interface_dump(1.2, 1.2, A)
@@ -136,7 +136,7 @@ def test_any_direct_endpoint_is_better_than_a_relay() -> None:
     assert not path.on_answer(201.0, RELAY)
 
 
-def test_a_peer_that_moves_behind_its_nat_is_searched_without_leaving_the_path() -> None:
+def test_a_peer_that_moves_behind_its_nat_is_probed_without_leaving_the_current_path() -> None:
     path = path_through_nat()
     path.on_message(ELSEWHERE)
     assert path.on_answer(1.0, ELSEWHERE)
@@ -146,13 +146,13 @@ def test_a_peer_that_moves_behind_its_nat_is_searched_without_leaving_the_path()
     assert path.on_answer(2.1, C)
 
 
-def test_wireguard_is_not_followed_to_a_relay_while_the_peer_answers_directly() -> None:
+def test_wireguards_roaming_to_a_relay_is_undone_while_the_peer_answers_directly() -> None:
     """A handshake that began on the relay, or data on its way there, leads WireGuard back."""
     path = path_through_nat()
     path.on_answer(1.0, A)
     path.on_interface_dump(2.0, 1.9, RELAY)
     assert (path.endpoint, path.abandoned_relay, path.changed_at) == (A, RELAY, 2.0)
-    path.search()  # The peer hears nothing, so the relay may be its only way by now.
+    path.search()  # The peer receives nothing, so the relay may be its only path by now.
     path.on_interface_dump(3.0, 2.9, RELAY)
     assert path.is_relayed
 

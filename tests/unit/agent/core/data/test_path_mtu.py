@@ -1,4 +1,4 @@
-"""How the largest packet that reaches a peer is measured."""
+"""Path MTU discovery: how the largest packet that reaches a peer is measured."""
 
 import ipaddress
 
@@ -45,7 +45,7 @@ def searching() -> PathMtu:
         (8920, 1440, 1440, 2),
     ],
 )
-def test_the_largest_answered_probe_is_the_limit(
+def test_the_largest_answered_probe_sets_the_path_mtu(
     interface_mtu: int, largest: int, limit: int | None, rounds: int
 ) -> None:
     path_mtu = measuring(interface_mtu)
@@ -97,7 +97,7 @@ def test_another_path_or_interface_mtu_is_measured_at_once(
     assert path_mtu.take_probes() == (interface_mtu, TINY)
 
 
-def test_an_expired_result_applies_until_the_next_one() -> None:
+def test_an_expired_path_mtu_applies_until_the_next_measurement_ends() -> None:
     path_mtu = measuring()
     answer(path_mtu, 1300)
     path_mtu.expire()

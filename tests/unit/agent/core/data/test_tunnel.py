@@ -1,4 +1,4 @@
-"""A tunnel's table of events, and the events that follow from device dumps."""
+"""A tunnel's transition table, and the events that follow from WireGuard interface dumps."""
 
 import ipaddress
 import random
@@ -67,7 +67,7 @@ def pass_deadline(tunnel: Tunnel) -> float:
 
 @pytest.mark.parametrize("phase", COLUMNS)
 @pytest.mark.parametrize("event", Event)
-def test_each_event_does_what_the_table_says(event: Event, phase: Phase) -> None:
+def test_each_event_in_each_phase_follows_the_transition_table(event: Event, phase: Phase) -> None:
     tunnel = make_tunnel(phase)
     outcomes = TABLE[event][COLUMNS[phase]]
     tunnel.on(event, 10.0)
@@ -78,7 +78,9 @@ def test_each_event_does_what_the_table_says(event: Event, phase: Phase) -> None
 
 
 @pytest.mark.parametrize(("own_key", "is_first"), [(LOW, True), (HIGH, False)])
-def test_only_the_lower_key_initiates_at_once(own_key: PublicKey, is_first: bool) -> None:
+def test_only_the_side_with_the_lower_public_key_initiates_the_handshake_at_once(
+    own_key: PublicKey, is_first: bool
+) -> None:
     tunnel = make_tunnel(own_key=own_key)
     tunnel.on(Event.CONTACT, 0.0)
     tunnel.on_interface_dump(dump(), 0.001, 0.002)
@@ -102,21 +104,21 @@ def test_a_failed_handshake_is_not_reset_without_consent() -> None:
     assert entry(tunnel).reset == 0
 
 
-def test_a_handshake_that_was_not_started_has_not_failed() -> None:
-    """A device with thousands of peers is seldom read: the first dump may follow the deadline."""
+def test_a_dump_after_the_deadline_starts_an_unstarted_handshake_without_a_reset() -> None:
+    """An interface with thousands of peers is seldom dumped, maybe only after the deadline."""
     tunnel = make_tunnel(Phase.PENDING)
     tunnel.on_interface_dump(dump(), 1.0, 1.1)
     assert entry(tunnel).keepalive_s
     assert (entry(tunnel).reset, tunnel.take_actions()) == (0, set())
 
 
-def test_a_dump_from_before_the_phase_is_ignored() -> None:
+def test_an_interface_dump_older_than_the_current_phase_is_ignored() -> None:
     tunnel = make_tunnel(Phase.PENDING, now=5.0)
     tunnel.on_interface_dump(dump(handshake=EPOCH), 4.9, 5.1)
     assert tunnel.phase is Phase.PENDING
 
 
-def test_a_notification_does_not_end_a_session_but_the_peer_does() -> None:
+def test_a_session_is_ended_by_the_peers_own_message_but_not_by_a_notification() -> None:
     tunnel = make_tunnel(Phase.UP)
     tunnel.on(Event.CONTACT, 10.0)
     assert tunnel.status(10.0).state == "up"
@@ -126,7 +128,7 @@ def test_a_notification_does_not_end_a_session_but_the_peer_does() -> None:
     assert entry(tunnel).reset == 0
 
 
-def test_a_handshake_counts_only_after_the_reset() -> None:
+def test_a_handshake_brings_the_tunnel_up_only_after_the_pending_reset() -> None:
     tunnel = make_tunnel(Phase.UP)
     tunnel.on(Event.LOST, 10.0)
     now = pass_deadline(tunnel)
@@ -159,7 +161,7 @@ def test_a_new_key_is_installed_even_if_the_peer_never_agrees() -> None:
     assert now == pytest.approx(SETTINGS.consent_timeout_s, abs=0.1)
 
 
-def test_unanswered_data_is_doubted_and_then_lost_but_keepalives_are_not() -> None:
+def test_unanswered_data_marks_a_session_quiet_and_then_lost_but_keepalives_do_not() -> None:
     tunnel = make_tunnel(Phase.UP)
     for second in range(1, 60):
         tunnel.on_interface_dump(dump(tx=32 * second), second, second)
@@ -201,7 +203,7 @@ def test_a_peer_that_never_answers_is_given_up_as_configured(timeout_s: float) -
     assert tunnel.handshake.resets == 1
 
 
-def test_a_peer_that_moves_is_followed() -> None:
+def test_a_peers_new_endpoint_is_set_on_the_interface_and_gets_a_keepalive() -> None:
     tunnel = make_tunnel(Phase.UP)
     tunnel.on_interface_dump(replace(dump(), endpoint=THERE), 5.0, 5.0)
     assert entry(tunnel).endpoint == THERE

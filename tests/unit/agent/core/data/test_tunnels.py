@@ -1,4 +1,4 @@
-"""Whose a prefix is: versions, disputes, withdrawals, limits; and what follows for the kernel."""
+"""The tunnel table: prefix ownership, Map-Versions, withdrawals, limits, and the kernel's state."""
 
 import ipaddress
 import random
@@ -51,13 +51,13 @@ def owner(table: Tunnels, address: str) -> object:
 
 
 @given(st.integers(1, 4095), st.integers(0, 4095))
-def test_versions_are_compared_around_the_end(version: int, than: int) -> None:
+def test_map_versions_are_compared_with_wraparound(version: int, than: int) -> None:
     assert is_newer(version, 0)
     assert not is_newer(0, than)
     assert not (is_newer(version, than) and is_newer(than, version) and than)
 
 
-def test_the_longest_prefix_counts() -> None:
+def test_an_address_belongs_to_the_tunnel_with_the_longest_prefix() -> None:
     table = tunnels()
     take(table, ONE, n10_66_128_0x17=1)
     take(table, OTHER, overrides=False, n10_66_130_0x24=1)
@@ -106,7 +106,7 @@ def test_a_peer_does_not_get_the_key_of_another_tunnel(is_switching: bool) -> No
     assert bool(table.disputed_prefixes) != is_switching, "its peer may have another key by now"
 
 
-def test_a_peer_that_registers_the_endpoint_of_another_does_not_take_it_along() -> None:
+def test_a_peer_that_registers_anothers_endpoint_does_not_remove_it_from_the_index() -> None:
     table = tunnels()
     first = take(table, ONE, n10_66_2_1x32=1)
     assert first is not None
@@ -119,7 +119,7 @@ def test_a_peer_that_registers_the_endpoint_of_another_does_not_take_it_along() 
     assert table.by_endpoint(endpoints[0]) == (first,)
 
 
-def test_a_tunnel_that_was_found_on_the_device_learns_its_peer_id() -> None:
+def test_a_tunnel_adopted_from_the_interface_learns_its_peer_id() -> None:
     table = tunnels()
     found = replace(mapping(ONE, {"10.66.2.1/32": 0}, None), peer_id=0)
     tunnel = table.apply_mapping(0.0, found, may_create=True)
@@ -127,7 +127,7 @@ def test_a_tunnel_that_was_found_on_the_device_learns_its_peer_id() -> None:
     assert take(table, ONE, n10_66_2_1x32=1) is table.by_peer_id(1) is tunnel
 
 
-def test_an_answer_about_another_peer_takes_the_prefix_and_has_the_next_one_checked() -> None:
+def test_an_answer_naming_another_owner_removes_the_prefix_and_revalidates_its_old_peer() -> None:
     table = tunnels()
     take(table, ONE, n10_66_2_0x24=1, n10_66_3_1x32=1)
     table.on_authoritative_answer(0.0, net("10.66.2.0/24"), [mapping(ONE, {"10.66.2.0/24": 1})])
@@ -137,7 +137,7 @@ def test_an_answer_about_another_peer_takes_the_prefix_and_has_the_next_one_chec
     assert list(table.disputed_prefixes) == [net("10.66.3.1/32")]
 
 
-def test_what_lies_inside_is_disputed_and_a_refresh_takes_it() -> None:
+def test_a_nested_prefix_of_another_peer_is_disputed_until_a_refresh_reassigns_it() -> None:
     table = tunnels()
     take(table, ONE, n10_66_2_1x32=1)
     take(table, OTHER, n10_66_2_0x24=1)
@@ -175,7 +175,7 @@ def test_prefixes_from_partial_answers_are_limited() -> None:
     assert (owner(table, "10.66.2.255"), owner(table, "10.66.3.0")) == (None, ONE)
 
 
-def test_limits_are_counted() -> None:
+def test_a_tunnel_beyond_the_table_limit_is_refused_and_counted() -> None:
     table = tunnels(max_tunnels=1)
     tunnel = take(table, ONE, n10_66_2_1x32=1)
     assert tunnel is not None
@@ -184,7 +184,7 @@ def test_limits_are_counted() -> None:
     assert table._context.counters["tunnel_setup_limit_reached"] == 1
 
 
-def test_the_state_follows_the_tunnels() -> None:
+def test_the_desired_kernel_state_follows_changes_of_the_tunnels() -> None:
     table = tunnels()
     tunnel = take(table, ONE, n10_66_2_1x32=1)
     assert tunnel is not None
@@ -200,7 +200,9 @@ def test_the_state_follows_the_tunnels() -> None:
 
 
 @pytest.mark.parametrize("event", [Event.SESSION, Event.WITHDRAWN])
-def test_a_wide_prefix_is_not_up_while_it_covers_a_tunnel_that_is_not(event: Event) -> None:
+def test_a_covering_prefix_stays_out_of_the_up_set_while_a_nested_tunnel_is_down(
+    event: Event,
+) -> None:
     table = tunnels()
     wide = Kind.UP, net("10.66.2.0/24")
     router = take(table, ONE, n10_66_2_0x24=1)
@@ -228,7 +230,7 @@ PREFIXES = st.dictionaries(
 @pytest.mark.slow
 @pytest.mark.parametrize("confirmed", [0.0, None])
 @given(st.lists(st.tuples(KEYS, PREFIXES, st.booleans(), st.booleans()), max_size=12))
-def test_a_prefix_has_one_owner_whatever_comes(
+def test_each_prefix_has_one_owner_after_any_sequence_of_messages(
     confirmed: float | None, messages: list[tuple[object, dict[str, int], bool, bool]]
 ) -> None:
     table = tunnels()
@@ -247,7 +249,7 @@ def test_a_prefix_has_one_owner_whatever_comes(
         assert len(table.state) == len(table.all())
 
 
-def test_what_a_refresh_does_not_name_is_gone() -> None:
+def test_a_prefix_that_a_refresh_omits_is_removed_from_the_tunnel() -> None:
     table = tunnels()
     take(table, ONE, n10_66_2_1x32=5, n10_66_3_1x32=5)
     take(table, ONE, overrides=True, n10_66_3_1x32=5)
@@ -256,7 +258,7 @@ def test_what_a_refresh_does_not_name_is_gone() -> None:
 
 
 @pytest.mark.parametrize("case", ["whole", "partial", "over", "of a former run"])
-def test_what_a_peer_lost_while_we_were_away_is_not_kept(case: str) -> None:
+def test_a_prefix_that_a_peer_lost_while_the_agent_was_down_is_removed(case: str) -> None:
     """Its new owner could never be reached: the tunnel to the former one has its route."""
     table, now = tunnels(), 4000.0 if case == "over" else 1.0
     confirmed = None if case == "of a former run" else 0.0
@@ -271,7 +273,7 @@ def test_what_a_peer_lost_while_we_were_away_is_not_kept(case: str) -> None:
     assert owner(table, "10.66.3.1") == (ONE if case == "partial" else None)
 
 
-def test_a_new_peer_takes_the_place_of_an_unused_one() -> None:
+def test_a_new_peer_evicts_an_idle_tunnel_from_a_full_table() -> None:
     table = tunnels(max_tunnels=2)
     tunnel = take(table, ONE, n10_66_2_1x32=1)
     other = take(table, OTHER, n10_66_3_1x32=1)
@@ -282,7 +284,7 @@ def test_a_new_peer_takes_the_place_of_an_unused_one() -> None:
     assert (tunnel.phase, other.phase) == (Phase.UP, Phase.CLOSED)
 
 
-def test_a_peer_that_returns_under_a_new_id_displaces_its_former_self() -> None:
+def test_a_peer_that_returns_under_a_new_id_closes_the_tunnel_of_its_former_id() -> None:
     """It was suspended and resumed, and its revocation has not arrived."""
     table = tunnels()
     take(table, ONE, n10_66_2_1x32=1)
@@ -306,7 +308,7 @@ def test_partial_answers_do_not_renew_a_prefix_that_they_leave_out() -> None:
         assert owner(table, "10.66.3.1") == expected
 
 
-def test_a_peer_has_one_number_at_an_exit_whatever_it_registers() -> None:
+def test_a_peer_has_one_owner_number_at_an_exit_node_for_all_its_registrations() -> None:
     context = Context(Settings(), random.Random(1), EPOCH)
     identity = replace(HOST, is_exit=True)
     table = Tunnels(context, identity, Attachment(), AccessList(Saved()), lambda: False)

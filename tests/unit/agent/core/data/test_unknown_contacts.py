@@ -1,4 +1,4 @@
-"""Which early messages are held when more arrive than the queue has places for."""
+"""Which early messages of unknown contacts are kept when their buffer overflows."""
 
 from collections import Counter
 from ipaddress import ip_address
@@ -12,7 +12,7 @@ from wgmap_agent.core.types import Attachment
 PLACES = 8
 
 
-def test_a_subnet_keeps_its_share_against_a_neighbour_in_the_same_source() -> None:
+def test_an_ipv6_subnet_keeps_its_buffer_share_against_a_neighbour_in_the_same_prefix() -> None:
     context = Mock(settings=Settings(max_unknown_packets=PLACES), counters=Counter())
     held = UnknownContacts(context, Attachment())
     for subnet in (1, 2, 1):

@@ -1,4 +1,4 @@
-"""A lying map server's answers about names fool only the forwarder of an unsigned host."""
+"""A compromised map server's forged DNS answers are accepted only by an unsigned host."""
 
 import socket
 from collections.abc import AsyncIterator
@@ -95,7 +95,7 @@ async def hosts(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Resolvers]:
     ],
     ids=lambda value: "" if isinstance(value, bytes) else None,
 )
-async def test_a_lie_fails_for_a_host_and_a_device(
+async def test_a_forged_dns_answer_becomes_servfail_for_a_signed_host_and_its_devices(
     hosts: Resolvers, record: str, certificate: bytes, reason: Reason
 ) -> None:
     query = hosts.prepare(record, certificate)
@@ -112,7 +112,9 @@ async def test_a_lie_fails_for_a_host_and_a_device(
     "record",
     ["BOB.corp A 10.66.2.1", "bob.corp AAAA fd66::2", "1.2.66.10.in-addr.arpa PTR bob.wgmap."],
 )
-async def test_the_truth_is_cached_until_the_floor_rises(hosts: Resolvers, record: str) -> None:
+async def test_a_certified_dns_answer_is_cached_until_the_certificate_floor_rises(
+    hosts: Resolvers, record: str
+) -> None:
     query = hosts.prepare(record, BOB)
     [answer] = (await hosts.signed.answer(query)).answer
     assert answer.ttl == MAX_TTL_S
@@ -123,14 +125,18 @@ async def test_the_truth_is_cached_until_the_floor_rises(hosts: Resolvers, recor
 
 
 @pytest.mark.parametrize("kind", ["CNAME", "DNAME", "NS", "TXT"])
-async def test_no_other_record_is_passed_on(hosts: Resolvers, kind: str) -> None:
+async def test_dns_records_other_than_a_aaaa_and_ptr_are_not_passed_on(
+    hosts: Resolvers, kind: str
+) -> None:
     hosts.prepare(f"bob.corp {kind} thief.example.", BOB)
     for asked in (kind, "A", "ANY"):
         reply = await hosts.signed.answer(dns.message.make_query("bob.corp", asked))
         assert b"thief" not in reply.to_wire()
 
 
-async def test_a_command_gets_a_long_answer_or_the_reason(hosts: Resolvers) -> None:
+async def test_resolving_a_name_accepts_a_long_certificate_and_explains_a_rejection(
+    hosts: Resolvers,
+) -> None:
     hosts.prepare("bob.corp A 10.66.2.1", certify("bob", "10.66.2.1", fence="f" * 3000))
     assert await hosts.signed.address("bob") == ip_address("10.66.2.1")
     with pytest.raises(UnavailableError, match="for another name"):
@@ -146,7 +152,7 @@ async def test_a_gateway_checks_names_with_the_certificate_of_its_host(hosts: Re
     assert forwarder._trust is hosts.trust
 
 
-async def test_an_answer_that_a_tunnel_confirms_needs_no_server_but_still_its_certificate(
+async def test_a_cached_answer_that_a_tunnel_confirms_needs_no_server_but_a_valid_certificate(
     hosts: Resolvers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     query = hosts.prepare("bob.corp A 10.66.3.1", MALLORY)

@@ -36,13 +36,13 @@ def test_only_the_domain_and_the_reverse_zones_go_to_the_agent() -> None:
 
 
 @pytest.mark.parametrize(("own", "interface"), [("1/32", "wgm-data"), ("0/24", "wgm-agent")])
-def test_the_settings_belong_to_an_interface_with_an_address(own: str, interface: str) -> None:
+def test_the_dns_settings_go_on_an_interface_that_has_an_address(own: str, interface: str) -> None:
     config = AgentConfig.model_validate(tomllib.loads(CONFIG.replace("1/32", own)))
     assert resolved.Resolved(config, ipaddress.ip_address("fd77::1")).interface == interface
 
 
 @pytest.mark.parametrize("text", ["10.66.0.0/15", "10.66.1.1/32", "fd66::/62", "0.0.0.0/0"])
-def test_reverse_names_cover_a_prefix_and_nothing_else(text: str) -> None:
+def test_reverse_dns_zones_cover_exactly_their_prefix(text: str) -> None:
     prefix = ipaddress.ip_network(text)
     zones = list(resolved.reverse_zones(prefix))
     for address in (prefix[0], prefix[-1]):

@@ -14,7 +14,9 @@ from wgmap.addresses import Endpoint
 from wgmap_agent.host.names import underlay_dns
 
 
-def test_local_servers_are_not_asked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dns_servers_on_loopback_are_not_queried(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     text = "# x\nnameserver 127.0.0.53\nsearch example\nnameserver 192.0.2.53\nnameserver\n"
     file = tmp_path / "resolv.conf"
     file.write_text(text)
@@ -23,7 +25,7 @@ def test_local_servers_are_not_asked(tmp_path: Path, monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.netns  # Only root may set a mark.
-def test_both_families_are_asked_for() -> None:
+def test_a_name_is_queried_for_both_a_and_aaaa_records() -> None:
     records = {"A": ["192.0.2.1", "224.0.0.1"], "AAAA": ["2001:db8::1"]}
     with socket.socket(type=socket.SOCK_DGRAM) as server, ThreadPoolExecutor() as pool:
         server.bind(("127.0.0.1", 0))

@@ -18,7 +18,7 @@ def with_entries(messages: list[Message]) -> list[AppendEntries]:
     return [m for m in messages if isinstance(m, AppendEntries) and m.entries]
 
 
-def test_entries_leave_before_the_leaders_sync_and_nothing_else_does() -> None:
+def test_only_append_entries_is_sent_before_the_leaders_fsync() -> None:
     rig = Rig()
     leader = rig.elect("a")
     rig.run(0.1)
@@ -35,7 +35,7 @@ def test_entries_leave_before_the_leaders_sync_and_nothing_else_does() -> None:
     assert ended == forwarded == []
 
 
-def test_a_leader_that_dies_before_its_sync_may_have_sent_what_then_holds() -> None:
+def test_followers_may_commit_an_entry_whose_leader_crashed_before_its_fsync() -> None:
     """The followers may commit the entry. The old leader loses it, but keeps term and vote."""
     rig = Rig()
     rig.elect("a")
@@ -56,7 +56,7 @@ def test_a_leader_that_dies_before_its_sync_may_have_sent_what_then_holds() -> N
     assert ended == []
 
 
-def test_a_follower_acknowledges_only_what_is_on_its_disk() -> None:
+def test_a_follower_acknowledges_entries_only_after_its_fsync() -> None:
     rig = Rig()
     rig.elect("a")
     rig.run(0.1)
@@ -71,7 +71,7 @@ def test_a_follower_acknowledges_only_what_is_on_its_disk() -> None:
     assert ended == []
 
 
-def test_an_entry_of_an_earlier_term_is_not_committed_by_counting() -> None:
+def test_an_entry_of_an_earlier_term_is_not_committed_by_counting_replicas() -> None:
     """Raft, figure 8: a majority has it, and a server with a later term could still replace it."""
     rig = Rig("abcde")
     rig.elect("a")
@@ -104,7 +104,7 @@ def _reply(term: int, number: int, at: int) -> bytes:
     return encode(AppendReply(term, number, success=True, at=at))
 
 
-def test_a_follower_commits_only_what_is_known_to_match() -> None:
+def test_a_follower_commits_only_entries_known_to_match_the_leaders_log() -> None:
     """A new leader's commit index may cover local entries that differ from its own."""
     rig = Rig()
     rig.elect("a")
@@ -136,7 +136,7 @@ def test_a_command_is_committed_once_a_majority_has_it(names: str) -> None:
     assert ended[0].outcome is Outcome.APPLIED
 
 
-def test_a_server_counts_with_nothing_that_it_has_said_to_lack() -> None:
+def test_a_follower_that_lost_an_acknowledged_entry_no_longer_counts_for_its_quorum() -> None:
     """After a rollback, b lacks an entry that it acknowledged, so only two of five have it."""
     rig = Rig("abcde")
     leader = rig.elect("a")
@@ -154,7 +154,9 @@ def test_a_server_counts_with_nothing_that_it_has_said_to_lack() -> None:
 
 
 @pytest.mark.parametrize("retained", [1, 100])
-def test_a_server_that_is_put_back_to_a_snapshot_gets_what_it_had(retained: int) -> None:
+def test_a_follower_reverted_to_an_old_disk_image_gets_its_lost_entries_again(
+    retained: int,
+) -> None:
     """The server has lost entries that it acknowledged, and the leader may have compacted them."""
     rig = Rig(settings=Settings(snapshot_entries=10, retain_entries=retained))
     rig.elect("a")
@@ -175,7 +177,7 @@ def test_a_server_that_is_put_back_to_a_snapshot_gets_what_it_had(retained: int)
     assert rig.machines["c"].commands == commands
 
 
-def test_a_server_that_has_what_all_others_lost_stops_and_they_continue() -> None:
+def test_a_server_with_committed_entries_that_all_others_lost_stops_and_they_continue() -> None:
     """Its log begins after the others' last entry, so their leader had nothing to send to it."""
     rig = Rig(settings=Settings(snapshot_entries=10, retain_entries=1))
     rig.elect("a")
@@ -200,7 +202,7 @@ def test_a_server_that_has_what_all_others_lost_stops_and_they_continue() -> Non
     assert rig.machines["b"].commands == [b"x"]
 
 
-def test_proposals_that_never_found_a_leader_leave_nothing_behind() -> None:
+def test_proposals_that_expire_without_a_leader_are_removed_from_the_queue() -> None:
     rig = Rig()
     rig.isolate("a")
     rig.run(0.5, "a")
@@ -210,7 +212,7 @@ def test_proposals_that_never_found_a_leader_leave_nothing_behind() -> None:
     assert not rig.nodes["a"].proposals._queue
 
 
-def test_the_more_entries_wait_for_their_quorum_the_longer_a_leader_gathers() -> None:
+def test_the_leaders_batching_delay_grows_with_uncommitted_entries_up_to_a_cap() -> None:
     rig = Rig()
     leader = rig.elect("a")
     rig.run(0.1)
@@ -226,7 +228,9 @@ def test_the_more_entries_wait_for_their_quorum_the_longer_a_leader_gathers() ->
     assert leader.gather_s() == rig.nodes["b"].gather_s() == 0
 
 
-def test_a_log_of_slow_entries_is_applied_in_short_turns(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_log_of_slow_entries_is_applied_in_short_time_slices(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """The supervisor kills a replica whose loop stands still, so it would never start again."""
     rig = Rig("a")
     rig.run(1.0)

@@ -41,7 +41,7 @@ def commit_many(rig: Rig, leader: str, count: int, names: str, prefix: bytes = b
     assert all(result[0].outcome is Outcome.APPLIED for result in done)
 
 
-def test_p1_entries_sent_again_truncate_nothing() -> None:
+def test_p1_retransmitted_entries_do_not_truncate_the_followers_log() -> None:
     rig = Rig()
     leader = rig.elect("a")
     node = rig.nodes["b"]
@@ -61,7 +61,7 @@ def test_p1_entries_sent_again_truncate_nothing() -> None:
     assert node.wal.last == acknowledged
 
 
-def test_p1_a_conflict_does_truncate_and_only_from_there() -> None:
+def test_p1_a_conflicting_entry_truncates_the_log_only_from_its_index() -> None:
     rig = Rig()
     rig.elect("a")
     rig.isolate("a")
@@ -78,7 +78,7 @@ def test_p1_a_conflict_does_truncate_and_only_from_there() -> None:
     assert rig.machines["a"].commands == [b"c0", b"c1"]
 
 
-def test_p2_a_rejoining_leader_applies_nothing_of_its_own_while_a_snapshot_comes() -> None:
+def test_p2_a_deposed_leader_applies_no_uncommitted_entry_while_receiving_a_snapshot() -> None:
     rig = Rig(settings=Settings(snapshot_entries=20, retain_entries=2, chunk_bytes=64))
     rig.elect("a")
     rig.isolate("a")
@@ -101,7 +101,7 @@ def test_p2_a_rejoining_leader_applies_nothing_of_its_own_while_a_snapshot_comes
     assert {result[0].outcome for result in lost} <= {Outcome.UNKNOWN, Outcome.NOT_APPLIED}
 
 
-def test_p3_a_snapshot_newer_than_the_head_of_the_log_keeps_what_follows() -> None:
+def test_p3_a_restart_between_snapshot_and_compaction_keeps_the_later_entries() -> None:
     rig = Rig()
     rig.elect("a")
     commit_many(rig, "a", 50, "abc")
@@ -133,7 +133,7 @@ def test_p4_a_kill_during_compaction_leaves_the_old_log_or_the_new_one() -> None
         assert len(rig.machines["a"].commands) == 40
 
 
-def test_p5_an_answer_to_an_earlier_incarnation_is_not_taken_for_ours() -> None:
+def test_p5_a_reply_to_a_proposal_from_before_a_restart_completes_no_new_proposal() -> None:
     rig = Rig()
     rig.elect("a")
     rig.run(0.1)
@@ -170,7 +170,7 @@ def test_p6_an_acknowledgement_of_an_old_term_does_not_count() -> None:
     assert leader.commit_index == commit
 
 
-def test_p7_one_file_without_the_other_is_refused() -> None:
+def test_p7_startup_fails_if_the_snapshot_or_the_write_ahead_log_is_missing() -> None:
     rig = Rig("a", Settings(snapshot_entries=10, retain_entries=2))
     rig.elect("a", "a")
     commit_many(rig, "a", 30, "a")
@@ -197,7 +197,7 @@ def test_p8_a_broken_snapshot_stops_the_server() -> None:
         rig.boot("a")
 
 
-def test_p9_a_proposal_ends_when_a_snapshot_covers_its_index() -> None:
+def test_p9_a_proposal_completes_as_unknown_when_a_snapshot_covers_its_index() -> None:
     rig = Rig(settings=Settings(snapshot_entries=20, retain_entries=2))
     rig.elect("a")
     rig.run(0.1)
@@ -228,7 +228,7 @@ def test_p10_an_entry_that_cannot_be_applied_stops_the_server_and_is_named(entry
 
 
 @pytest.mark.parametrize("size", [32 * 1024, 65_400, 65_500, 131_030])
-def test_p11_an_entry_near_or_over_the_batch_size_arrives(size: int) -> None:
+def test_p11_an_entry_near_or_over_the_batch_size_is_replicated(size: int) -> None:
     rig = Rig()
     rig.elect("a")
     result = rig.propose("a", b"x" * size)
@@ -237,7 +237,7 @@ def test_p11_an_entry_near_or_over_the_batch_size_arrives(size: int) -> None:
     assert rig.machines["c"].commands == [b"x" * size]
 
 
-def test_p12_an_old_leader_is_back_after_a_few_rounds() -> None:
+def test_p12_a_deposed_leaders_diverged_log_is_repaired_in_a_few_round_trips() -> None:
     rig = Rig()
     rig.elect("a")
     rig.isolate("a")
@@ -256,7 +256,7 @@ def test_p12_an_old_leader_is_back_after_a_few_rounds() -> None:
     assert rounds <= 4
 
 
-def test_p13_a_second_install_rolls_nothing_back() -> None:
+def test_p13_a_duplicate_snapshot_does_not_roll_the_state_back() -> None:
     rig = Rig(settings=Settings(snapshot_entries=20, retain_entries=2))
     leader = rig.elect("a")
     rig.isolate("b")
@@ -277,7 +277,7 @@ def test_p13_a_second_install_rolls_nothing_back() -> None:
     assert (rig.nodes["b"].wal.last, rig.nodes["b"].last_applied) == (last, applied)
 
 
-def test_a_leader_that_contradicts_what_is_committed_stops_the_server() -> None:
+def test_a_follower_stops_if_the_leader_contradicts_a_committed_entry() -> None:
     rig = Rig()
     leader = rig.elect("a")
     commit_many(rig, "a", 5, "abc")

@@ -19,13 +19,13 @@ def used() -> Rig:
     return rig
 
 
-def test_an_empty_directory_is_empty(tmp_path: Path) -> None:
+def test_check_state_reports_an_empty_directory_without_problems(tmp_path: Path) -> None:
     report = check_state(tmp_path)
     assert report.empty
     assert not report.problems
 
 
-def test_everything_is_reported() -> None:
+def test_check_state_reports_the_indexes_and_sizes_of_intact_files() -> None:
     rig = used()
     node = rig.nodes["a"]
     report = check_state(ROOT, rig.disks["a"])
@@ -40,14 +40,14 @@ def test_everything_is_reported() -> None:
     assert report.snapshot_bytes > 100
 
 
-def test_a_torn_tail_is_no_problem() -> None:
+def test_check_state_counts_a_torn_final_write_but_reports_no_problem() -> None:
     rig = used()
     rig.disks["a"].files[ROOT / WAL_NAME].data += b"torn"
     report = check_state(ROOT, rig.disks["a"])
     assert (report.torn_bytes, report.problems) == (4, ())
 
 
-def test_problems_name_file_and_offset() -> None:
+def test_check_state_names_the_file_and_offset_of_each_corruption() -> None:
     rig = used()
     files = rig.disks["a"].files
     files[ROOT / WAL_NAME].data[50] ^= 1

@@ -32,7 +32,9 @@ def calls(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, str]]:
     return recorded_calls
 
 
-def test_a_file_takes_anothers_place_durably(calls: list[tuple[str, str]], tmp_path: Path) -> None:
+def test_replacing_a_file_syncs_its_content_then_renames_then_syncs_the_directory(
+    calls: list[tuple[str, str]], tmp_path: Path
+) -> None:
     """The content is synced before the rename, and the directory after it."""
     disk = Disk()
     target = tmp_path / "file"
@@ -48,7 +50,7 @@ def test_a_file_takes_anothers_place_durably(calls: list[tuple[str, str]], tmp_p
     assert target.read_bytes() == b"content"
 
 
-def test_a_first_file_is_durable_with_its_directory(
+def test_creating_the_first_file_syncs_its_directory_and_the_parent(
     calls: list[tuple[str, str]], tmp_path: Path
 ) -> None:
     """Otherwise a newly created state directory could be lost with all its files."""
@@ -61,7 +63,9 @@ def test_a_first_file_is_durable_with_its_directory(
     assert [name for call, name in calls if call == "fsync"] == ["state", tmp_path.name]
 
 
-def test_a_cut_is_durable(calls: list[tuple[str, str]], tmp_path: Path) -> None:
+def test_truncating_a_file_is_followed_by_fdatasync(
+    calls: list[tuple[str, str]], tmp_path: Path
+) -> None:
     path = tmp_path / "file"
     path.write_bytes(b"0123456789")
     Disk().truncate(path, 4)
@@ -83,7 +87,7 @@ def test_each_sync_of_the_log_is_one_write_and_one_fdatasync(
     wal.close()
 
 
-def test_a_full_disk_can_pass_and_a_failed_sync_cannot(
+def test_a_write_to_a_full_disk_is_a_temporary_error_but_a_failed_sync_is_not(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(_descriptor: int) -> None:
@@ -98,7 +102,9 @@ def test_a_full_disk_can_pass_and_a_failed_sync_cannot(
 
 
 @pytest.mark.parametrize("code", [errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EIO])
-def test_a_shortage_of_descriptors_or_memory_is_no_broken_disk(code: int, tmp_path: Path) -> None:
+def test_a_shortage_of_file_descriptors_or_memory_is_a_temporary_error(
+    code: int, tmp_path: Path
+) -> None:
     error = OSError(code, os.strerror(code))
     with patch("os.open", side_effect=error), pytest.raises(LogError) as caught:
         Disk().create(tmp_path / "raft.snapshot.new")

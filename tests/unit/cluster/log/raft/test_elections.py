@@ -29,7 +29,7 @@ def test_servers_elect_one_leader_by_themselves() -> None:
 @pytest.mark.parametrize(
     ("floor_s", "stall_s", "is_replaced"), [(0.4, 2.0, True), (5.0, 4.5, False), (5.0, 16.0, True)]
 )
-def test_a_leader_may_stall_for_the_configured_timeout(
+def test_a_stalled_leader_is_replaced_only_after_the_configured_election_timeout(
     floor_s: float, stall_s: float, is_replaced: bool
 ) -> None:
     rig = Rig(settings=Settings(election_floor_s=floor_s))
@@ -41,13 +41,13 @@ def test_a_leader_may_stall_for_the_configured_timeout(
     assert (rig.nodes[name].term > term) is is_replaced
 
 
-def test_a_single_server_does_not_wait_for_the_configured_timeout() -> None:
+def test_a_single_server_becomes_leader_without_waiting_for_the_election_timeout() -> None:
     rig = Rig("a", Settings(election_floor_s=5.0))
     rig.run(0.1)
     assert rig.nodes["a"].is_leader
 
 
-def test_a_server_that_was_cut_off_disturbs_nobody() -> None:
+def test_a_server_that_returns_from_a_partition_does_not_depose_the_leader() -> None:
     rig = Rig()
     leader = rig.elect("a")
     rig.isolate("c")
@@ -75,7 +75,7 @@ def test_a_vote_is_kept_over_a_restart() -> None:
     assert VoteReply(7) in rig.sent("b", "a")  # the same vote again does no harm
 
 
-def test_a_shorter_log_gets_no_vote() -> None:
+def test_a_candidate_with_a_shorter_log_gets_no_vote() -> None:
     rig = Rig()
     rig.elect("a")
     rig.isolate("c")
@@ -89,7 +89,7 @@ def test_a_shorter_log_gets_no_vote() -> None:
     assert VoteReply(9) not in rig.sent("b", "c")
 
 
-def test_nobody_votes_while_a_leader_is_alive() -> None:
+def test_votes_are_refused_while_the_leader_is_alive_except_in_a_transfer() -> None:
     rig = Rig()
     leader = rig.elect("a")
     rig.run(0.1)
@@ -106,7 +106,7 @@ def test_nobody_votes_while_a_leader_is_alive() -> None:
     assert rig.nodes["b"].voted_for == "c"
 
 
-def test_a_leader_that_responds_again_is_not_deposed_by_a_late_answer() -> None:
+def test_a_leader_that_responds_again_is_not_deposed_by_a_late_pre_vote() -> None:
     """The leader's disk stalled briefly; b asked for votes, and c's grant is still in transit."""
     rig = Rig()
     leader = rig.elect("a")
@@ -126,7 +126,7 @@ def test_a_leader_that_responds_again_is_not_deposed_by_a_late_answer() -> None:
     assert (leader.is_leader, leader.term) == (True, term)
 
 
-def test_one_voter_counts_once() -> None:
+def test_duplicate_votes_from_one_server_count_once() -> None:
     rig = Rig("abcde")
     rig.time += 5
     node = rig.nodes["a"]
@@ -163,7 +163,7 @@ def test_a_leader_without_quorum_steps_down_and_has_acknowledged_nothing_since()
     assert result == []
 
 
-def test_a_leader_of_an_old_term_is_notified() -> None:
+def test_a_leader_of_an_old_term_is_answered_with_the_current_term() -> None:
     rig = Rig()
     leader = rig.elect("a")
     old = AppendEntries(leader.term - 1, 5, 2, 0, 2, ())
@@ -173,7 +173,7 @@ def test_a_leader_of_an_old_term_is_notified() -> None:
     assert rig.nodes["b"].leader == "a"
 
 
-def test_leadership_is_handed_over_at_once() -> None:
+def test_a_leadership_transfer_makes_the_target_leader_at_once() -> None:
     rig = Rig()
     leader = rig.elect("a")
     rig.propose("a", b"x")
@@ -186,7 +186,7 @@ def test_leadership_is_handed_over_at_once() -> None:
     assert result[0].outcome is Outcome.APPLIED
 
 
-def test_leadership_is_not_handed_to_one_that_lags() -> None:
+def test_a_leadership_transfer_to_a_lagging_follower_is_refused() -> None:
     rig = Rig()
     leader = rig.elect("a")
     rig.isolate("c")
@@ -197,7 +197,7 @@ def test_leadership_is_not_handed_to_one_that_lags() -> None:
         rig.nodes["b"].transfer.begin("a")
 
 
-def test_only_the_leader_can_make_a_server_campaign() -> None:
+def test_timeout_now_is_ignored_unless_the_current_leader_sent_it() -> None:
     rig = Rig()
     leader = rig.elect("a")
     rig.inject("c", "b", TimeoutNow(leader.term))
@@ -205,7 +205,7 @@ def test_only_the_leader_can_make_a_server_campaign() -> None:
     assert leader.is_leader
 
 
-def test_a_successor_that_was_overtaken_leaves_the_new_leader_alone() -> None:
+def test_a_transfer_target_that_lost_its_election_does_not_depose_the_winner() -> None:
     """A target that loses its election must not skip the pre-vote in later terms."""
     rig = Rig()
     leader = rig.elect("a")
@@ -251,7 +251,7 @@ def test_one_broken_connection_deposes_no_leader() -> None:
     assert leader.term == term
 
 
-def test_leadership_moves_to_where_everybody_hears_it() -> None:
+def test_in_a_partial_partition_leadership_moves_to_a_server_that_reaches_all() -> None:
     """Only the link between the leader and c is broken, so b must take over."""
     rig = Rig()
     leader = rig.elect("a")
@@ -269,8 +269,8 @@ def test_leadership_moves_to_where_everybody_hears_it() -> None:
 
 
 @pytest.mark.slow
-def test_where_moving_helps_nobody_it_is_tried_less_and_less() -> None:
-    """In a ring of five, two servers cannot hear the leader, whichever server leads."""
+def test_leadership_transfers_back_off_if_no_server_reaches_all_others() -> None:
+    """In a ring of five, two servers cannot reach the leader, whichever server leads."""
     rig = Rig("abcde")
     for name, other in ("ac", "bd", "ce", "da", "eb"):
         rig.disconnect(name, other)

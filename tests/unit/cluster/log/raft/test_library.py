@@ -17,13 +17,13 @@ print(socket.inet_ntop(socket.AF_INET, bytes([127, 0, 0, 1])))
 """
 
 
-def test_the_standard_library_is_whole_after_the_import() -> None:
+def test_inet_ntop_still_works_after_importing_pysyncobj() -> None:
     """PySyncObj puts a Windows-only inet_ntop in its place, which breaks netlink."""
     done = subprocess.run([sys.executable, "-c", CODE], capture_output=True, text=True, check=True)
     assert done.stdout.split() == ["::1", "127.0.0.1"]
 
 
-def test_another_version_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_unpinned_pysyncobj_version_raises_import_error(monkeypatch: pytest.MonkeyPatch) -> None:
     library._check_library()
     monkeypatch.setattr(library, "VERSION", "0.3.18")
     with pytest.raises(ImportError, match=r"PySyncObj 0.3.18 is installed, 0.3.17 is required"):
@@ -31,7 +31,7 @@ def test_another_version_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("name", ["_onTick", "_SyncObj__onBecomeLeader"])
-def test_a_library_without_what_is_overridden_is_refused(
+def test_a_pysyncobj_that_lacks_an_overridden_method_raises_import_error(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delattr(SyncObj, name)

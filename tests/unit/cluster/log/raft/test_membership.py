@@ -65,7 +65,7 @@ def test_a_server_is_added_once_it_has_caught_up() -> None:
     assert rig.machines["d"].commands == rig.machines["a"].commands
 
 
-def test_a_server_keeps_its_connection_when_its_vote_begins_to_count(
+def test_a_learner_keeps_its_connection_when_it_is_promoted_to_voter(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A cluster's second server is needed at once: without it the leader has no quorum."""
@@ -89,7 +89,7 @@ def test_a_server_keeps_its_connection_when_its_vote_begins_to_count(
     assert not leader.membership.learners
 
 
-def test_a_dead_server_is_not_added_and_weakens_nothing() -> None:
+def test_a_dead_server_is_not_added_and_does_not_weaken_the_quorum() -> None:
     rig = Rig()
     rig.elect("a")
     for number in range(200):
@@ -116,14 +116,14 @@ def test_servers_with_empty_disks_elect_no_leader() -> None:
     assert [(rig.nodes[name].term, rig.nodes[name].leader) for name in "bc"] == [(0, None)] * 2
 
 
-def test_a_namesake_in_an_old_configuration_gives_no_vote() -> None:
+def test_a_server_is_no_voter_if_the_configuration_has_its_name_with_another_disk() -> None:
     """A new server replays the entries that name the server which it replaces."""
     old = (Member("a", "", b"disk of a"), Member("b", "", b"old disk"))
     assert not Membership("b", b"new disk", old, 2).is_voter
     assert Membership("b", b"old disk", old, 2).is_voter
 
 
-def test_a_dead_learner_keeps_no_other_server_out() -> None:
+def test_a_dead_learner_does_not_block_adding_another_server() -> None:
     rig = Rig()
     rig.elect("a")
     rig.names += "d"
@@ -136,7 +136,7 @@ def test_a_dead_learner_keeps_no_other_server_out() -> None:
     assert names(rig, "a") == set("abcd")
 
 
-def test_one_change_at_a_time() -> None:
+def test_a_membership_change_is_refused_while_another_is_uncommitted() -> None:
     rig = Rig("abcde")
     leader = rig.elect("a")
     rig.run(0.2)
@@ -151,7 +151,7 @@ def test_one_change_at_a_time() -> None:
     assert len(leader.voters()) == 3
 
 
-def test_the_first_entry_of_a_term_comes_before_a_change() -> None:
+def test_a_new_leader_refuses_membership_changes_until_its_no_op_entry_commits() -> None:
     rig = Rig()
     rig.elect("a")
     rig.run(0.2)
@@ -167,7 +167,7 @@ def test_the_first_entry_of_a_term_comes_before_a_change() -> None:
     assert result[0].outcome is Outcome.NOT_APPLIED
 
 
-def test_a_removed_server_counts_no_more_and_stays_quiet() -> None:
+def test_a_removed_server_loses_its_vote_and_does_not_depose_the_leader() -> None:
     rig = Rig()
     leader = rig.elect("a")
     result = change(rig, "b", add=False, member=Member("c", ""))
@@ -180,7 +180,7 @@ def test_a_removed_server_counts_no_more_and_stays_quiet() -> None:
     assert leader.term == term
 
 
-def test_the_leader_is_not_removed() -> None:
+def test_removing_the_leader_is_refused_until_leadership_is_transferred() -> None:
     rig = Rig()
     rig.elect("a")
     result = change(rig, "a", add=False, member=Member("a", ""))
@@ -191,7 +191,7 @@ def test_the_leader_is_not_removed() -> None:
     )
 
 
-def test_a_change_that_is_truncated_is_taken_back() -> None:
+def test_truncating_an_uncommitted_membership_change_restores_the_old_members() -> None:
     rig = Rig()
     rig.elect("a")
     rig.run(0.2)
@@ -207,7 +207,7 @@ def test_a_change_that_is_truncated_is_taken_back() -> None:
     assert rig.nodes["a"].voters() == {"b", "c"}
 
 
-def test_the_log_decides_who_the_servers_are_after_a_restart() -> None:
+def test_a_restarted_server_takes_the_membership_from_its_log_or_snapshot() -> None:
     rig = Rig(settings=Settings(snapshot_entries=20, retain_entries=2))
     rig.elect("a")
     with_d(rig)
@@ -223,7 +223,7 @@ def test_the_log_decides_who_the_servers_are_after_a_restart() -> None:
     assert names(rig, "b") == set("abcd")
 
 
-def test_a_leader_that_was_removed_without_commit_can_take_that_back() -> None:
+def test_a_server_whose_removal_is_uncommitted_stays_connected_and_can_undo_it_as_leader() -> None:
     rig = Rig()
     rig.elect("a")
     rig.run(0.2)
@@ -240,7 +240,7 @@ def test_a_leader_that_was_removed_without_commit_can_take_that_back() -> None:
     assert names(rig, "a") == set("abc")
 
 
-def test_a_dead_server_is_not_added_to_a_young_cluster() -> None:
+def test_a_dead_server_is_not_added_even_if_the_log_is_short() -> None:
     """In a short log every server seems caught up, even a server that never responded."""
     rig = Rig()
     rig.elect("a")
@@ -251,7 +251,7 @@ def test_a_dead_server_is_not_added_to_a_young_cluster() -> None:
     assert names(rig, "a") == set("abc")
 
 
-def test_nobody_is_removed_where_those_who_stay_could_do_nothing() -> None:
+def test_a_removal_is_refused_if_the_remaining_servers_would_lack_a_quorum() -> None:
     rig = Rig()
     rig.elect("a")
     rig.run(0.2)
@@ -269,7 +269,7 @@ def test_nobody_is_removed_where_those_who_stay_could_do_nothing() -> None:
 
 
 @pytest.mark.parametrize("entries", [0, 200])
-def test_a_server_that_was_away_takes_the_new_disk_of_another_one(entries: int) -> None:
+def test_a_server_that_was_down_accepts_the_new_disk_id_of_a_replaced_member(entries: int) -> None:
     """The other server was removed and re-added; the news arrives in entries or a snapshot."""
     rig = Rig("abcd", settings=Settings(snapshot_entries=50, retain_entries=5))
     rig.elect("a")
@@ -308,7 +308,7 @@ def test_a_server_that_was_away_takes_the_new_disk_of_another_one(entries: int) 
     assert rig.crash("c").others.admit("b", new)
 
 
-def test_a_server_that_does_not_know_the_leader_learns_of_it() -> None:
+def test_a_server_that_was_down_when_the_leader_joined_learns_the_new_membership() -> None:
     """Seed 401013: b was added while c was away, and leads; c has no connection with it."""
     rig = Rig()
     rig.elect("a")
@@ -332,7 +332,7 @@ def test_a_server_that_does_not_know_the_leader_learns_of_it() -> None:
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-def test_a_new_server_catches_up_through_a_time_when_the_leader_was_no_member(
+def test_a_learner_catches_up_through_an_old_configuration_without_the_current_leader(
     restarts: bool,
 ) -> None:
     """Found by chaos: the server dropped the leader on reading of its removal, and then stalled."""

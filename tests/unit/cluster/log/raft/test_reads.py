@@ -15,7 +15,7 @@ from wgmap_cluster.log.raft.messages import (
 from wgmap_cluster.log.raft.settings import Settings
 
 
-def test_a_followers_proposal_goes_out_in_the_tick_that_it_arrives_in() -> None:
+def test_a_forwarded_proposal_is_replicated_in_the_tick_in_which_it_arrives() -> None:
     rig = Rig()
     rig.elect("a")
     rig.run(0.1)
@@ -26,7 +26,7 @@ def test_a_followers_proposal_goes_out_in_the_tick_that_it_arrives_in() -> None:
     assert result[0].outcome is Outcome.APPLIED
 
 
-def test_one_round_serves_all_reads_of_a_tick() -> None:
+def test_one_heartbeat_round_confirms_all_reads_of_a_tick() -> None:
     rig = Rig()
     leader = rig.elect("a")
     rig.run(0.1)
@@ -40,7 +40,7 @@ def test_one_round_serves_all_reads_of_a_tick() -> None:
     assert leader.as_leader.round - before <= 2
 
 
-def test_a_read_needs_answers_given_after_it_was_asked() -> None:
+def test_a_read_is_confirmed_only_by_heartbeat_replies_sent_after_it_began() -> None:
     rig = Rig()
     rig.elect("a")
     rig.run(0.1)
@@ -55,7 +55,7 @@ def test_a_read_needs_answers_given_after_it_was_asked() -> None:
     assert read == [leader.last_applied]
 
 
-def test_a_fresh_leader_does_not_answer_before_its_first_commit() -> None:
+def test_a_new_leader_serves_no_read_before_its_first_commit() -> None:
     rig = Rig()
     rig.elect("a")
     rig.run(0.1)
@@ -75,7 +75,7 @@ def test_a_fresh_leader_does_not_answer_before_its_first_commit() -> None:
     assert node.last_applied >= (node.noop_index or 0)
 
 
-def test_a_read_on_a_follower_waits_until_it_has_applied() -> None:
+def test_a_read_on_a_follower_waits_until_the_read_index_is_applied() -> None:
     rig = Rig()
     rig.elect("a")
     rig.run(0.1)
@@ -103,7 +103,7 @@ def test_a_read_on_a_follower_waits_until_it_has_applied() -> None:
     assert rig.machines["b"].commands == [b"x"]
 
 
-def test_reads_end_at_their_deadline() -> None:
+def test_an_unconfirmed_read_fails_at_its_deadline() -> None:
     rig = Rig()
     rig.elect("a")
     rig.isolate("b")
@@ -115,7 +115,7 @@ def test_reads_end_at_their_deadline() -> None:
 
 
 @pytest.mark.parametrize("one_way_s", [0.02, 0.1, 0.15])
-def test_a_read_waits_for_a_leader_that_is_far_away(one_way_s: float) -> None:
+def test_a_read_succeeds_despite_a_long_round_trip_to_the_leader(one_way_s: float) -> None:
     """A read takes four one-way delays: the request, the leader's round, and the reply."""
     rig = Rig()
     rig.elect("a")
@@ -125,7 +125,7 @@ def test_a_read_waits_for_a_leader_that_is_far_away(one_way_s: float) -> None:
     assert read == [rig.nodes["a"].commit_index]
 
 
-def test_a_read_is_asked_again_where_its_request_may_be_lost() -> None:
+def test_a_follower_retransmits_a_read_request_that_may_have_been_lost() -> None:
     rig = Rig()
     rig.elect("a")
     rig.run(0.1)
@@ -138,7 +138,7 @@ def test_a_read_is_asked_again_where_its_request_may_be_lost() -> None:
     assert read == [rig.nodes["a"].commit_index]
 
 
-def test_reads_are_bounded_wherever_they_wait() -> None:
+def test_pending_reads_are_limited_on_the_leader_and_on_followers() -> None:
     rig = Rig(settings=Settings(pending_limit=10))
     rig.elect("a")
     rig.run(0.1)
@@ -155,7 +155,7 @@ def test_reads_are_bounded_wherever_they_wait() -> None:
     assert again == [rig.nodes["a"].last_applied]
 
 
-def test_who_is_refused_asks_again_when_the_leader_responds_and_not_before() -> None:
+def test_a_refused_follower_retries_only_after_the_leaders_next_heartbeat() -> None:
     """A follower must not retry in a tight loop while the leader refuses."""
     rig = Rig()
     leader = rig.elect("a")
@@ -173,7 +173,7 @@ def test_who_is_refused_asks_again_when_the_leader_responds_and_not_before() -> 
     assert result[0].outcome is Outcome.APPLIED
 
 
-def test_proposals_are_bounded_by_their_size_as_well() -> None:
+def test_pending_proposals_are_limited_by_their_total_bytes() -> None:
     rig = Rig(settings=Settings(pending_bytes=1000, uncommitted_bytes=2500))
     rig.elect("a")
     rig.isolate("a")
@@ -198,7 +198,7 @@ def test_too_many_proposals_are_refused_at_once() -> None:
     assert results[10][0].outcome is Outcome.NOT_APPLIED
 
 
-def test_a_leader_without_quorum_takes_a_bounded_number() -> None:
+def test_a_leader_without_quorum_accepts_a_limited_number_of_proposals() -> None:
     rig = Rig(settings=Settings(uncommitted_limit=5))
     rig.elect("a")
     rig.isolate("a")
@@ -207,7 +207,7 @@ def test_a_leader_without_quorum_takes_a_bounded_number() -> None:
     assert [r[0].reason for r in results if r] == ["the leader has no quorum"] * 3
 
 
-def test_outcomes_come_after_the_sync() -> None:
+def test_a_proposals_outcome_is_reported_only_after_the_fsync() -> None:
     for names in ("a", "abc"):
         rig = Rig(names)
         rig.elect("a")
@@ -228,7 +228,7 @@ def test_outcomes_come_after_the_sync() -> None:
 
 
 @pytest.mark.parametrize("window", [300, 3000])
-def test_a_snapshot_on_its_way_is_bounded(window: int) -> None:
+def test_a_snapshot_transfer_has_at_most_one_window_in_flight(window: int) -> None:
     settings = Settings(snapshot_entries=50, retain_entries=2, chunk_bytes=100, window_bytes=window)
     rig = Rig(settings=settings)
     rig.elect("a")

@@ -21,7 +21,7 @@ from wgmap_cluster.log.voters import Member
 PATH = Path("raft.snapshot")
 SMALL = Settings(snapshot_entries=20, retain_entries=2, chunk_bytes=64, install_timeout_s=2.0)
 OURS = (3, 50)  # a leader's term, and the index
-PIECES = [bytes([number]) * 100 for number in range(1, 20)]
+CHUNKS = [bytes([number]) * 100 for number in range(1, 20)]
 
 
 class LaterJob(Future[None]):
@@ -46,10 +46,10 @@ class Background:
 
 
 class PieceMachine(RecordingMachine):
-    """Accepts any pieces as a snapshot."""
+    """A state machine that accepts any chunks as a snapshot."""
 
-    def load(self, pieces: Iterator[bytes]) -> Callable[[], None]:
-        self.pieces = list(pieces)
+    def load(self, chunks: Iterator[bytes]) -> Callable[[], None]:
+        self.chunks = list(chunks)
         return super().load(iter(()))
 
 
@@ -71,28 +71,28 @@ def install(store: SnapshotStore) -> SnapshotMeta:
     background.jobs[0].finish()
     loaded = store.install(machine)
     assert loaded is not None
-    assert machine.pieces == list(store.pieces())
+    assert machine.chunks == list(store.chunks())
     return loaded.meta
 
 
 def saved(disk: SimDisk, index: int = 10) -> SnapshotStore:
     background = Background()
     store = SnapshotStore(disk, PATH, background)
-    store.save(meta(index), PIECES)
+    store.save(meta(index), CHUNKS)
     background.jobs[0].finish()
     assert store.poll()
     return store
 
 
-def test_what_was_saved_is_read_again() -> None:
+def test_a_saved_snapshot_is_read_back_with_its_metadata_and_chunks() -> None:
     disk = SimDisk()
     saved(disk)
     again = SnapshotStore(disk, PATH)
     assert again.meta == meta(10)
-    assert list(again.pieces()) == PIECES
+    assert list(again.chunks()) == CHUNKS
 
 
-def test_any_broken_byte_and_any_cut_is_noticed() -> None:
+def test_any_corrupt_byte_or_truncation_of_a_snapshot_is_detected() -> None:
     disk = SimDisk()
     saved(disk)
     data = disk.read(PATH) or b""
@@ -109,17 +109,17 @@ def test_any_broken_byte_and_any_cut_is_noticed() -> None:
         read_meta(disk, PATH)
 
 
-def test_swapped_pieces_are_noticed() -> None:
+def test_reordered_chunks_in_a_snapshot_file_are_detected() -> None:
     disk = SimDisk()
     saved(disk)
     data = disk.files[PATH].data
-    first = data.index(PIECES[3]) - 8
+    first = data.index(CHUNKS[3]) - 8
     data[first : first + 216] = data[first + 108 : first + 216] + data[first : first + 108]
     with pytest.raises(CorruptError):
         read_meta(disk, PATH)
 
 
-def test_a_crash_while_writing_leaves_the_old_one() -> None:
+def test_a_crash_while_writing_a_snapshot_keeps_the_previous_snapshot() -> None:
     for seed in range(30):
         disk = SimDisk()
         rng = Random(seed)
@@ -127,20 +127,20 @@ def test_a_crash_while_writing_leaves_the_old_one() -> None:
         disk.fail_writes_after = disk.written + rng.randint(0, 1500)
         background = Background()
         store = SnapshotStore(disk, PATH, background)
-        store.save(meta(20), PIECES)
+        store.save(meta(20), CHUNKS)
         with pytest.raises(LogError):
             background.jobs[0].finish()
         disk.crash(rng)
         assert SnapshotStore(disk, PATH).meta == meta(10)
 
 
-def test_one_that_was_overtaken_is_dropped() -> None:
+def test_a_local_snapshot_is_discarded_if_a_newer_one_was_installed_meanwhile() -> None:
     disk = SimDisk()
     other = SimDisk()
     saved(other, 50)
     background = Background()
     store = SnapshotStore(disk, PATH, background)
-    store.save(meta(20), PIECES)
+    store.save(meta(20), CHUNKS)
     whole = other.read(PATH) or b""
     assert store.receive(OURS, len(whole), 0, whole) == len(whole)
     assert install(store) == meta(50)
@@ -149,7 +149,7 @@ def test_one_that_was_overtaken_is_dropped() -> None:
     assert store.meta == read_meta(disk, PATH) == meta(50)
 
 
-def test_pieces_come_in_order_or_not_at_all() -> None:
+def test_snapshot_chunks_that_arrive_out_of_order_are_ignored() -> None:
     disk = SimDisk()
     other = SimDisk()
     saved(other, 50)
@@ -162,10 +162,10 @@ def test_pieces_come_in_order_or_not_at_all() -> None:
     assert store.receive((3, 40), len(whole), 300, whole[300:400]) == 0  # of another snapshot
     assert store.receive(OURS, len(whole), 300, whole[300:]) == len(whole)
     assert install(store) == meta(50)
-    assert list(store.pieces()) == PIECES
+    assert list(store.chunks()) == CHUNKS
 
 
-def test_the_files_of_two_leaders_are_never_mixed() -> None:
+def test_snapshot_chunks_from_two_leaders_are_never_mixed() -> None:
     """Both snapshots have index 50, but equal states need not have equal bytes."""
     disk = SimDisk()
     first_disk = SimDisk()
@@ -173,7 +173,7 @@ def test_the_files_of_two_leaders_are_never_mixed() -> None:
     saved(first_disk, 50)
     background = Background()
     other = SnapshotStore(second_disk, PATH, background)
-    other.save(meta(50), [piece[:50] for piece in PIECES])
+    other.save(meta(50), [chunk[:50] for chunk in CHUNKS])
     background.jobs[0].finish()
     assert other.poll()
     first = first_disk.read(PATH) or b""
@@ -184,17 +184,17 @@ def test_the_files_of_two_leaders_are_never_mixed() -> None:
     assert store.receive((4, 50), len(second), 0, second[:300]) == 300
     assert store.receive((4, 50), len(second), 300, second[300:]) == len(second)
     assert install(store) == meta(50)
-    assert list(store.pieces()) == [piece[:50] for piece in PIECES]
+    assert list(store.chunks()) == [chunk[:50] for chunk in CHUNKS]
 
 
-def test_a_failing_thread_shows_when_asked() -> None:
+def test_an_error_in_the_snapshot_writer_thread_is_raised_by_poll() -> None:
     def full() -> Iterator[bytes]:
         yield b"x"
         raise LogError("x: cannot write: No space left on device")
 
-    for pieces, text in ((full(), "No space left"), ([7], "TypeError")):
+    for chunks, text in ((full(), "No space left"), ([7], "TypeError")):
         store = SnapshotStore(SimDisk(), PATH)
-        store.save(meta(10), pieces)  # type: ignore[arg-type]
+        store.save(meta(10), chunks)  # type: ignore[arg-type]
         assert store._saving is not None
         wait(store._saving[:1])
         with pytest.raises(LogError, match=text):
@@ -207,7 +207,7 @@ def write_many(rig: Rig, count: int, names: str) -> None:
     assert all(result[0].outcome is Outcome.APPLIED for result in done)
 
 
-def test_a_server_that_dies_while_it_is_sent_one_holds_the_log_for_a_while_only() -> None:
+def test_a_follower_that_dies_in_a_snapshot_transfer_delays_compaction_until_a_timeout() -> None:
     """Entries after a snapshot in transfer are retained, but only until the timeout."""
     rig = Rig(settings=SMALL)
     leader = rig.elect("a")
@@ -231,7 +231,7 @@ def test_a_server_that_dies_while_it_is_sent_one_holds_the_log_for_a_while_only(
     assert rig.machines["b"].commands == rig.machines["a"].commands
 
 
-def test_a_follower_answers_while_it_loads_one_for_longer_than_the_timeout() -> None:
+def test_a_follower_keeps_answering_heartbeats_while_it_loads_a_snapshot_slowly() -> None:
     rig = Rig(settings=SMALL)
     leader = rig.elect("a")
     term = leader.term
@@ -253,7 +253,7 @@ def test_a_follower_answers_while_it_loads_one_for_longer_than_the_timeout() -> 
 
 
 @pytest.mark.slow
-def test_a_crash_at_any_step_of_an_install_leaves_a_server_that_continues() -> None:
+def test_a_follower_recovers_from_a_crash_at_any_step_of_a_snapshot_install() -> None:
     """The server has either the old or the new state, with a log that matches its snapshot."""
     completed = False
     operation = 0
@@ -327,12 +327,12 @@ def test_a_leader_whose_snapshot_was_deleted_rewrites_it() -> None:
     assert rig.machines["c"].commands == rig.machines["a"].commands
 
 
-def test_a_snapshot_that_the_disk_cannot_read_is_named() -> None:
+def test_an_io_error_while_reading_a_snapshot_names_the_file() -> None:
     with pytest.raises(LogError, match="/proc/self/mem: cannot read: Input/output error"):
         read_meta(Disk(), Path("/proc/self/mem"))
 
 
-def test_an_install_that_crawls_does_not_hold_the_log_for_ever() -> None:
+def test_a_very_slow_snapshot_transfer_does_not_block_log_compaction_forever() -> None:
     settings = Settings(
         snapshot_entries=50, retain_entries=5, snapshot_bytes=4000, chunk_bytes=64, window_bytes=64
     )
@@ -344,7 +344,7 @@ def test_an_install_that_crawls_does_not_hold_the_log_for_ever() -> None:
     rig.run(0.3, "ab")
     rig.connect("a", "c")
     longest = 0
-    for number in range(400):  # c gets a piece now and then: progress, but not much
+    for number in range(400):  # c gets a chunk now and then: progress, but not much
         rig.propose("a", b"%d" % number * 10)
         rig.run(0.02, "ab")
         if number % 40 == 0:

@@ -19,7 +19,7 @@ from wgmap_cluster.log.raft.messages import Note, encode
 from wgmap_cluster.log.raft.transport import MeshTransport
 
 
-async def test_what_comes_right_behind_a_hello_may_be_large(tmp_path: Path) -> None:
+async def test_a_large_frame_directly_after_the_hello_is_accepted(tmp_path: Path) -> None:
     """A leader sends missing entries at once, so one read may return the hello and the entries."""
     other, own = loopback_members(2)
     hello = msgpack.packb(["wgmap-raft", [2, 2], other.name, own.name, bytes(8)])
@@ -43,7 +43,7 @@ async def test_what_comes_right_behind_a_hello_may_be_large(tmp_path: Path) -> N
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="a filter on a TCP socket may need CAP_NET_ADMIN")
-async def test_a_server_without_descriptors_listens_again_once_it_has_some(
+async def test_a_server_out_of_file_descriptors_listens_again_once_some_are_free(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The server ran out of descriptors just when its interface was recreated."""

@@ -37,7 +37,7 @@ def batch_offsets(data: bytes) -> list[int]:
     return offsets
 
 
-def test_everything_synced_is_read_again() -> None:
+def test_synced_entries_term_vote_and_commit_index_are_read_back() -> None:
     disk = SimDisk()
     wal = filled(disk, 40)
     wal.set_term(7, "ms2")
@@ -50,7 +50,7 @@ def test_everything_synced_is_read_again() -> None:
     assert (again.term, again.vote, again.commit) == (7, "ms2", 38)
 
 
-def test_what_was_not_synced_may_go_but_only_that() -> None:
+def test_a_torn_write_loses_only_unsynced_entries() -> None:
     for seed in range(200):
         disk = SimDisk()
         rng = Random(seed)
@@ -67,7 +67,7 @@ def test_what_was_not_synced_may_go_but_only_that() -> None:
         assert WriteAheadLog(disk, PATH).last == 31, seed
 
 
-def test_a_sync_under_way_leaves_all_of_the_batch_or_nothing() -> None:
+def test_an_interrupted_sync_keeps_the_whole_batch_or_none_of_it() -> None:
     outcomes = set()
     for seed in range(200):
         disk = SimDisk()
@@ -84,7 +84,7 @@ def test_a_sync_under_way_leaves_all_of_the_batch_or_nothing() -> None:
     assert outcomes == {30, 40}
 
 
-def test_a_broken_middle_stops_with_file_and_offset() -> None:
+def test_corruption_in_the_middle_of_the_log_raises_an_error_with_file_and_offset() -> None:
     disk = SimDisk()
     filled(disk, 60)
     data = disk.read(PATH) or b""
@@ -100,7 +100,7 @@ def test_a_broken_middle_stops_with_file_and_offset() -> None:
             assert f"raft.wal: corrupt at offset {offset}" in str(caught.value)
 
 
-def test_a_missing_page_in_the_middle_stops_too() -> None:
+def test_a_missing_page_in_the_middle_of_the_log_is_reported_as_corruption() -> None:
     disk = SimDisk()
     filled(disk, 600)
     disk.files[PATH].data[4096:8192] = bytes(4096)
@@ -108,7 +108,7 @@ def test_a_missing_page_in_the_middle_stops_too() -> None:
         WriteAheadLog(disk, PATH)
 
 
-def test_a_cut_at_any_byte_leaves_whole_batches() -> None:
+def test_a_log_truncated_at_any_byte_recovers_its_complete_batches() -> None:
     disk = SimDisk()
     filled(disk, 30)
     data = disk.read(PATH) or b""
@@ -120,7 +120,7 @@ def test_a_cut_at_any_byte_leaves_whole_batches() -> None:
         assert wal.size == max(offset for offset in offsets if offset <= size)
 
 
-def test_commands_that_look_like_batches_do_not_mislead() -> None:
+def test_command_bytes_that_look_like_a_batch_do_not_confuse_crash_recovery() -> None:
     disk = SimDisk()
     wal = filled(disk, 10)
     wal.append((b"WGB1" + bytes(20), 11, 1))
@@ -155,7 +155,7 @@ def test_a_disk_that_fills_up_during_compaction_loses_nothing(written: int) -> N
     assert WriteAheadLog(disk, PATH).last == 100
 
 
-def test_nothing_committed_can_be_truncated() -> None:
+def test_truncating_a_committed_entry_is_refused() -> None:
     wal = filled(SimDisk(), 20)
     wal.commit = 15
     with pytest.raises(AssertionError, match="truncation at 15, committed 15"):
@@ -163,14 +163,14 @@ def test_nothing_committed_can_be_truncated() -> None:
 
 
 @pytest.mark.parametrize("data", [b"", b"short", b"not a log at all" * 10])
-def test_another_file_is_refused(data: bytes) -> None:
+def test_a_file_that_is_no_write_ahead_log_is_reported_as_corrupt(data: bytes) -> None:
     disk = SimDisk()
     disk.create(PATH).write(data)
     with pytest.raises(CorruptError, match="offset 0"):
         WriteAheadLog(disk, PATH)
 
 
-def test_the_commit_hint_needs_no_sync_of_its_own() -> None:
+def test_the_commit_index_is_written_with_the_next_batch_without_an_extra_fsync() -> None:
     disk = SimDisk()
     wal = filled(disk, 10)
     syncs = disk.syncs

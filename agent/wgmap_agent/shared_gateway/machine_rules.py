@@ -1,0 +1,501 @@
+"""The nftables rules that isolate, rate-limit and count the tenants of a shared gateway's machine.
+
+They hold against root in a tenant's namespace. A tenant has its three UDP ports, which are
+translated without conntrack, and perhaps the exit. The key of all limits and counters is its
+address on its link, so the number of rules does not grow with the tenants. Only a counting rule
+admits a packet, so no traffic of a tenant escapes the accounting.
+
+docs/internals/packet-filter.md lists the allowed flows. Start reading at ``render``.
+"""
+
+from collections.abc import Collection, Iterable, Mapping
+from ipaddress import IPv4Address, ip_network
+from typing import NamedTuple
+
+from wgmap.addresses import Endpoint, IPNetwork
+from wgmap.internet import NON_PUBLIC
+from wgmap.net.nftables.meters import ByteRate, Meters, Rate
+from wgmap.net.nftables.nftsets import PrefixSet
+from wgmap.net.nftables.syntax import (
+    ICMP_ERRORS,
+    address_rules,
+    base_chain,
+    chain,
+    dynamic_set,
+)
+from wgmap.net.nftables.text_rules import twinned
+from wgmap.protocol import nat_probe, search
+from wgmap.protocol.shared_gateways import LINK_NETWORK, SLOTS, ports_of
+from wgmap_agent.host.firewall import connections
+from wgmap_agent.host.firewall.chains import COOKIE_BURST, COOKIE_HANDSHAKES, FIRST_PRIORITY
+from wgmap_agent.host.firewall.masquerade import EXIT_PORTS
+from wgmap_agent.shared_gateway.addresses import CONTROL_PORT, DATA_PORT, LINK_PREFIX, link_of
+
+COUNTERS = "gateway_in", "gateway_out", "exit_in", "exit_out", "other_in", "other_out"
+UNANSWERED = "unanswered"  # the set of closed addresses to which a handshake's answer was dropped
+UNANSWERED_S = 3600  # after the last drop
+_MAX_UNANSWERED = 1024
+SESSION_S = 200  # WireGuard uses a session for 180 s at most.
+# New sessions at one port of a tenant. The set has capacity for those of all slots.
+ENTRIES_PER_S = 100
+ENTRY_BURST = 10_000
+_MAX_ENTRIES = 1 << 27
+# The machine has one buffer for all incomplete packets.
+FRAGMENTS_PER_S = 20
+FRAGMENT_BURST = 100
+# Packets without a session, from one address to one tenant.
+NO_SESSION_PACKETS_PER_S = 1_000
+_MAX_NO_SESSION_BYTES = 1500
+# A server limits initiations, NAT probes and searches by their source, which all tenants share.
+SERVER_REQUESTS_PER_S = 10  # from one tenant to one server; its exit has as many again
+SERVER_REQUEST_BURST = 50
+SERVER_COOKIES_PER_S = 1  # likewise, of COOKIE_HANDSHAKES
+_EXIT_SENDER_S = 100  # after its last packet
+_LINKS = f'"{LINK_PREFIX}*"'
+_ADMITTED = 0x0080_0000  # a bit of the packet's mark
+_EXIT_SENDERS = PrefixSet("exits", 4, 32)
+_ICMP_ERROR = ICMP_ERRORS[0]
+# Fields of WireGuard's messages. A handshake announces an index, and the session's data carry it.
+_TYPE = "@th,64,8"
+_INDEX = "@th,96,32"
+_ANSWERED_INDEX = "@th,128,32"  # in a response: that of the initiation
+_IS_HANDSHAKE = f"{_TYPE} 1-2"
+# The length in the UDP header is no limit: a packet may have more bytes after its datagram.
+_IS_COOKIE = f"{_TYPE} 3 meta length 92"
+_IS_DATA = f"{_TYPE} 4"
+
+
+class Tenant(NamedTuple):
+    """The facts about a tenant that the rules need."""
+
+    id: str
+    slot: int
+    has_exit: bool
+
+    @property
+    def address(self) -> IPv4Address:
+        """The tenant's address on its link."""
+        return link_of(self.slot).tenant_address
+
+
+class Shares(NamedTuple):
+    """The limits on each tenant's bandwidth, packet rate and connections to the Internet.
+
+    The rates apply separately to each of its UDP ports and its Internet exit, in each direction.
+    """
+
+    megabits_per_s: int = 200
+    packets_per_s: int = 25_000
+    connections: int = 8_192  # through the exit
+
+
+DNS_SHARES = Shares(megabits_per_s=5, packets_per_s=1_000)
+
+
+class Machine(NamedTuple):
+    """The addresses and settings of a shared gateway's machine that its nftables rules need.
+
+    In private and connected networks, the tenants' ports reach only the ``servers`` and the
+    ``client_networks``. A packet from there opens no return path, because its source may be forged.
+    """
+
+    floating_address: IPv4Address
+    own_address: IPv4Address  # the source of the tenants' control and data tunnels
+    servers: tuple[Endpoint, ...]  # of the control tunnels
+    client_networks: tuple[IPNetwork, ...] = ()
+    shares: Shares = Shares()
+    resolvers: tuple[IPv4Address, ...] = ()  # DNS servers, which tenants ask even without the exit
+    apis: tuple[Endpoint, ...] = ()  # of the servers, where the supervisor asks for its list
+
+
+def render(
+    machine: Machine,
+    epochs: Mapping[Tenant, str],
+    connected: Collection[IPNetwork],
+    limits: connections.Limits,
+) -> str:
+    """Return the machine's nftables table as nft text, without the counters' declarations.
+
+    ``epochs`` maps every tenant to the random ID that is part of its counters' names.
+    """
+    floating = ip_network(machine.floating_address)
+    closed = [each for each in (*NON_PUBLIC, *connected, floating) if each.version == 4]
+    return (
+        _isolation_chains()
+        + _translation_chains(machine, epochs)
+        + _session_chains()
+        + _port_chains(machine, closed)
+        + _device_chains(machine.shares)
+        + _exit_chains(machine, epochs, closed)
+        + _resolver_chains(machine.resolvers)
+        + connections.chains(f"{LINK_PREFIX}*", [_EXIT_SENDERS], (), limits)
+        + "".join(_counting_chain(counter, epochs) for counter in COUNTERS)
+        + chain("admit", f"meta mark set meta mark | {_ADMITTED:#x} accept")
+        + base_chain(
+            "forward",
+            "forward",
+            FIRST_PRIORITY,
+            f"iifname {_LINKS} ct state untracked goto from_ports",
+            f"iifname {_LINKS} jump to_resolvers",
+            f"iifname {_LINKS} goto from_exit",
+            f"oifname {_LINKS} ct state untracked goto to_ports",
+            f"oifname {_LINKS} jump from_resolvers",
+            f"oifname {_LINKS} goto to_exit",
+            comment="Rate-limit and count each tenant's traffic, and mark what is admitted",
+        )
+        # Without any NAT, the machine would take the exit's replies for its own, and reset them.
+        + twinned(
+            "isolate_sources", "isolate_input", "isolate_output", "isolate_forward", "exit_source"
+        )
+    )
+
+
+def counter_name(counter: str, tenant_id: str, epoch: str) -> str:
+    """Return the kernel's name for one of a tenant's COUNTERS."""
+    return f"{counter}/{tenant_id}/{epoch}"
+
+
+def unknown_sessions(tenants: Iterable[Tenant]) -> str:
+    """Return the nft text of a set of tenants whose WireGuard sessions the table has not recorded.
+
+    Their sessions are older than the table, so their data passes without a known session index
+    until the elements time out.
+    """
+    addresses = ", ".join(str(tenant.address) for tenant in tenants)
+    elements = f"elements = {{ {addresses} }};" if addresses else ""
+    return f"set unknown_sessions {{ type ipv4_addr; timeout {SESSION_S}s; {elements} }}\n"
+
+
+def _isolation_chains() -> str:
+    """Return the chains that isolate tenants, and drop packets not marked as admitted.
+
+    They are also copied to a table owned by this process, which survives ``nft flush ruleset``.
+    """
+    is_not_admitted = f"meta mark & {_ADMITTED:#x} == 0"
+    return (
+        base_chain(
+            "isolate_sources",
+            "prerouting",
+            FIRST_PRIORITY,
+            f"iifname {_LINKS} meta mark set 0",  # A macvlan passes the tenant's own mark on.
+            f"iifname {_LINKS} meta nfproto ipv6 drop",
+            f"iifname {_LINKS} fib saddr . iif oif missing drop",
+            f"iifname {_LINKS} ip saddr != {LINK_NETWORK} drop",
+            f"iifname != {_LINKS} ip daddr {LINK_NETWORK} drop",
+            comment="Anti-spoofing on the links of tenants; no IPv6",
+        )
+        + base_chain(
+            "isolate_input",
+            "input",
+            FIRST_PRIORITY,
+            f"iifname {_LINKS} drop",
+            comment="No tenant reaches this machine",
+        )
+        + base_chain(
+            "isolate_output",
+            "output",
+            FIRST_PRIORITY,
+            f"{_ICMP_ERROR} accept",
+            f"oifname {_LINKS} drop",
+            comment="This machine sends only ICMP errors to tenants",
+        )
+        + base_chain(
+            "isolate_forward",
+            "forward",
+            FIRST_PRIORITY + 1,
+            f"iifname {_LINKS} oifname {_LINKS} drop",
+            f"iifname {_LINKS} {is_not_admitted} drop",
+            f"oifname {_LINKS} {is_not_admitted} drop",
+            comment="Isolate tenants from each other, and drop what is not marked as admitted",
+        )
+    )
+
+
+def _translation_chains(machine: Machine, tenants: Collection[Tenant]) -> str:
+    """Return the chains for stateless NAT of each tenant's three UDP ports."""
+    devices = {tenant.address: ports_of(tenant.slot).devices for tenant in tenants}
+    data = {tenant.address: ports_of(tenant.slot).data for tenant in tenants}
+    control = {tenant.address: ports_of(tenant.slot).control for tenant in tenants}
+    own = machine.own_address
+    floating = machine.floating_address
+
+    def inwards(destination: IPv4Address, ports: Mapping[IPv4Address, int], end: str) -> str:
+        owners = (f"{port} : {address}" for address, port in ports.items())
+        return _lookup(f"ip daddr {destination} ip daddr set udp dport map", owners, end)
+
+    def outwards(inner_port: int, ports: Mapping[IPv4Address, int]) -> str:
+        outer = (f"{address} : {port}" for address, port in ports.items())
+        start = f"udp sport {inner_port} udp sport set ip saddr map"
+        return _lookup(start, outer, f"ip saddr set {own} accept")
+
+    sources = (
+        f"{address} . {port}"
+        for address, device_port in devices.items()
+        for port in (device_port, DATA_PORT, CONTROL_PORT)
+    )
+    meters = Meters()
+    too_many = meters.over_rate("fragments", "ip saddr", Rate(FRAGMENTS_PER_S, FRAGMENT_BURST))
+    return (
+        meters.declarations()
+        + base_chain(
+            "before_reassembly",
+            "prerouting",
+            FIRST_PRIORITY + 2,
+            f"iifname != {_LINKS} accept",
+            f"ip frag-off & 0x3fff != 0 {too_many} drop",
+            comment="Rate-limit each tenant's IP fragments, before reassembly",
+        )
+        + chain(
+            "from_tenant",
+            "fib daddr type != unicast drop",
+            _lookup("ip saddr . udp sport", sources, "notrack accept"),
+            "jump resolver_request",
+            "goto exit_request",
+        )
+        + base_chain(
+            "prerouting",
+            "prerouting",
+            "raw",
+            f"iifname {_LINKS} goto from_tenant",
+            'iifname "lo" accept',
+            "meta l4proto != udp accept",
+            inwards(floating, devices, "notrack accept"),
+            inwards(own, data, f"udp dport set {DATA_PORT} notrack accept"),
+            inwards(own, control, f"udp dport set {CONTROL_PORT} notrack accept"),
+            comment="Stateless DNAT to the UDP ports of tenants; filter their requests to"
+            " the exit and resolvers",
+        )
+        + chain(
+            "outer_source",
+            outwards(DATA_PORT, data),
+            outwards(CONTROL_PORT, control),
+            f"ip saddr set {floating}",
+        )
+        + base_chain(
+            "postrouting",
+            "postrouting",
+            "filter",
+            f"iifname {_LINKS} ct state untracked goto outer_source",
+            comment="Stateless SNAT for the UDP ports of tenants",
+        )
+    )
+
+
+def _session_chains() -> str:
+    """Return the chains that record WireGuard sessions, and rate-limit senders without one.
+
+    Anybody can send to a tenant's ports. So only a packet with the index of a session, which an
+    unauthenticated sender cannot guess, counts against the rate limit of a port.
+    """
+    port = "ip saddr . udp sport"
+    meters = Meters()
+    too_many = meters.over_rate("new_sessions", port, Rate(ENTRIES_PER_S, ENTRY_BURST))
+    rate = Rate(NO_SESSION_PACKETS_PER_S, NO_SESSION_PACKETS_PER_S)
+    too_fast = meters.over_rate("no_session", "ip saddr . ip daddr", rate)
+    return (
+        dynamic_set("sessions", f"typeof {port} . {_INDEX}", SESSION_S, _MAX_ENTRIES)
+        + meters.declarations()
+        + chain(
+            "record_session",
+            f"{_IS_HANDSHAKE} {too_many} drop",
+            f"{_IS_HANDSHAKE} update @sessions {{ {port} . {_INDEX} }}",
+        )
+        + chain(
+            "limit_no_session", f"meta length > {_MAX_NO_SESSION_BYTES} drop", f"{too_fast} drop"
+        )
+    )
+
+
+def _in_session(index: str) -> str:
+    """Return the nftables match for a packet with the index of a known WireGuard session."""
+    return f"ip daddr . udp dport . {index} @sessions"
+
+
+def _tunnel_chains(port: str, shares: Shares) -> str:
+    """Return the rate-limiting chains for a tenant's port "data" or "control".
+
+    A flood of unauthenticated packets does not block the handshakes that the tenant initiates.
+    """
+    return (
+        _share_chain(f"{port}_in", shares, "goto count_other_in")
+        + _share_chain(f"{port}_no_session_in", shares, "goto count_other_in")
+        + _share_chain(f"{port}_out", shares, "jump record_session", "goto count_other_out")
+        + chain(
+            f"to_{port}",
+            f"{_TYPE} 3-4 {_in_session(_INDEX)} goto {port}_in",
+            f"{_TYPE} 2 {_in_session(_ANSWERED_INDEX)} goto {port}_in",
+            f"{_IS_DATA} ip daddr @unknown_sessions goto {port}_no_session_in",
+            "jump limit_no_session",
+            f"goto {port}_no_session_in",
+        )
+    )
+
+
+def _server_chain(name: str, servers: Iterable[Endpoint]) -> str:
+    """Return a chain that rate-limits a tenant's unauthenticated requests to each map server.
+
+    These are WireGuard handshakes, NAT probes and searches for servers.
+    """
+    addresses = sorted({str(address) for address, _ in servers if address.version == 4})
+    request = f"meta l4proto udp {_TYPE} {{ 1, {nat_probe.PROBE}, {search.QUERY} }} ip daddr"
+    pair = "ip saddr . ip daddr"
+    meters = Meters()
+    too_fast = meters.over_rate(name, pair, Rate(SERVER_REQUESTS_PER_S, SERVER_REQUEST_BURST))
+    too_many = meters.over_rate(f"{name}_cookies", pair, Rate(SERVER_COOKIES_PER_S, COOKIE_BURST))
+    return meters.declarations() + chain(
+        name,
+        _lookup(request, addresses, f"{too_fast} drop"),
+        *(_lookup(f"{each} ip daddr", addresses, f"{too_many} drop") for each in COOKIE_HANDSHAKES),
+    )
+
+
+def _port_chains(machine: Machine, closed: Collection[IPNetwork]) -> str:
+    """Return the chains that filter and rate-limit a tenant's data, control and device ports."""
+    servers = {f"{address} . {port}" for address, port in machine.servers if address.version == 4}
+    return (
+        dynamic_set(UNANSWERED, "type ipv4_addr", UNANSWERED_S, _MAX_UNANSWERED)
+        + chain(
+            "to_closed_network",
+            _lookup("ip daddr . udp dport", sorted(servers), "return"),
+            *address_rules("daddr", machine.client_networks, "return"),
+            # Only a response shows that a client is there: agents also probe hosts' LAN addresses.
+            f"{_TYPE} 2 update @{UNANSWERED} {{ ip daddr }}",
+            "drop",
+        )
+        + _tunnel_chains("data", machine.shares)
+        + _tunnel_chains("control", machine.shares)
+        + _server_chain("agent_requests", machine.servers)
+        + chain(
+            "to_ports",
+            f"udp dport {DATA_PORT} goto to_data",
+            f"udp dport {CONTROL_PORT} goto to_control",
+            "goto from_devices",
+        )
+        + chain(
+            "from_ports",
+            "jump agent_requests",
+            *address_rules("daddr", closed, "jump to_closed_network"),
+            f"udp sport {DATA_PORT} goto data_out",
+            f"udp sport {CONTROL_PORT} goto control_out",
+            "goto gateway_out",
+        )
+    )
+
+
+def _device_chains(shares: Shares) -> str:
+    """Return the chains that rate-limit and count traffic at the UDP port for a tenant's devices.
+
+    Data packets pass, and count as gateway traffic, only in a WireGuard session. Arriving
+    handshakes, and the cookie replies that a flood of them causes, go to the "other" counters.
+    """
+    return (
+        _share_chain("gateway_in", shares, "goto count_gateway_in")
+        + _share_chain("no_session_in", shares, "goto count_other_in")
+        + chain(
+            "from_devices",
+            f"{_IS_DATA} {_in_session(_INDEX)} goto gateway_in",
+            f"{_IS_DATA} ip daddr @unknown_sessions goto no_session_in",
+            "jump limit_no_session",
+            f"{_TYPE} 1-3 meta length <= 176 goto no_session_in",
+            "drop",
+        )
+        + _share_chain(
+            "gateway_out",
+            shares,
+            f"{_IS_COOKIE} goto count_other_out",
+            "jump record_session",
+            "goto count_gateway_out",
+        )
+    )
+
+
+def _exit_chains(machine: Machine, tenants: Iterable[Tenant], closed: Collection[IPNetwork]) -> str:
+    """Return the chains that lead tenants to the Internet, and admit only its replies."""
+    exits = [str(tenant.address) for tenant in tenants if tenant.has_exit]
+    own_connections = (f"{address} . {address}" for address in exits)
+    apis = (f"{address} . {port}" for address, port in machine.apis)
+    ports = f"{EXIT_PORTS[0]}-{EXIT_PORTS[-1]}"
+    return (
+        dynamic_set(_EXIT_SENDERS.name, "type ipv4_addr", _EXIT_SENDER_S, size=2 * SLOTS)
+        + chain(
+            "exit_request",
+            *address_rules("daddr", closed, "drop"),
+            "meta l4proto != { tcp, udp, icmp } drop",
+            # The API limits handshakes by source, and a tenant would use up the supervisor's.
+            _lookup("ip daddr . tcp dport", apis, "drop"),
+            _lookup("ip saddr", exits, f"update @{_EXIT_SENDERS.name} {{ ip saddr }} accept"),
+            "drop",
+        )
+        + _server_chain("exit_requests", machine.servers)
+        + _share_chain("exit_in", machine.shares, "goto count_exit_in")
+        + _share_chain("exit_out", machine.shares, "goto count_exit_out")
+        # NAT skips an invalid packet, and another program's DNAT may lead into a closed network.
+        + chain(
+            "from_exit",
+            "ct state invalid drop",
+            "ct status dnat drop",
+            "jump exit_requests",
+            # An ICMP error belongs to the connection that it quotes, which may be another tenant's.
+            _lookup("ip saddr . ct original ip saddr", own_connections, "goto exit_out"),
+            "drop",
+        )
+        + chain("to_exit", _lookup("ct direction reply ip daddr", exits, "goto exit_in"), "drop")
+        + base_chain(
+            "exit_source",
+            "postrouting",
+            "srcnat",
+            f"iifname {_LINKS} meta l4proto {{ tcp, udp }} masquerade to :{ports} fully-random",
+            f"iifname {_LINKS} masquerade",
+            kind="nat",
+            comment="Masquerade the tenants' traffic to the Internet and the resolvers",
+        )
+    )
+
+
+def _resolver_chains(resolvers: Collection[IPv4Address]) -> str:
+    """Return the chains that admit and rate-limit tenants' queries to the machine's DNS servers.
+
+    The queries use the same NAT and conntrack quota as a tenant's traffic to the Internet.
+    """
+    addresses = sorted(set(map(str, resolvers)))
+    query = "meta l4proto { tcp, udp } th dport 53 ip daddr"
+    reply = "meta l4proto { tcp, udp } th sport 53 ip saddr"
+    note_sender = f"update @{_EXIT_SENDERS.name} {{ ip saddr }}"
+    return (
+        _share_chain("dns_in", DNS_SHARES, "goto count_other_in")
+        + _share_chain("dns_out", DNS_SHARES, "ct state invalid drop", "goto count_other_out")
+        + chain("resolver_request", _lookup(query, addresses, f"{note_sender} accept"))
+        + chain("to_resolvers", _lookup(query, addresses, "goto dns_out"))
+        + chain("from_resolvers", _lookup(reply, addresses, "ct direction reply goto dns_in"))
+    )
+
+
+def _share_chain(flow: str, shares: Shares, *rules: str) -> str:
+    """Return a chain that drops a tenant's packets above its rate limit, then runs ``rules``."""
+    tenant = _tenant_field(flow)
+    megabits, packets, _ = shares
+    meters = Meters()
+    # An element keeps the limit with which it was made, so other limits need other sets.
+    too_many = meters.over_rate(f"{flow}_{packets}_packets", tenant, Rate(packets, packets))
+    byte_rate = ByteRate(megabits * 1_000_000 // 8)
+    too_much = meters.over_rate(f"{flow}_{megabits}_megabits", tenant, byte_rate)
+    return meters.declarations() + chain(flow, f"{too_many} drop", f"{too_much} drop", *rules)
+
+
+def _counting_chain(counter: str, epochs: Mapping[Tenant, str]) -> str:
+    names = (
+        f'{tenant.address} : "{counter_name(counter, tenant.id, epoch)}"'
+        for tenant, epoch in epochs.items()
+    )
+    count = _lookup(f"counter name {_tenant_field(counter)} map", names, "goto admit")
+    return chain(f"count_{counter}", count)
+
+
+def _tenant_field(flow: str) -> str:
+    return "ip daddr" if flow.endswith("_in") else "ip saddr"
+
+
+def _lookup(start: str, elements: Iterable[str], end: str) -> str:
+    """Return a rule with an inline set or map of ``elements``; "" if there are none."""
+    listed = ", ".join(elements)
+    return f"{start} {{ {listed} }} {end}" if listed else ""

@@ -1,0 +1,96 @@
+"""The machine's nftables table in the kernel, with the tenants' traffic counters.
+
+The table stays while the supervisor is stopped. A counter's name contains a random ID, its *epoch*.
+A counter that was lost is recreated with another epoch, so that readers can tell that it restarted.
+"""
+
+import secrets
+from collections import defaultdict
+from collections.abc import Iterable
+from fractions import Fraction
+
+from wgmap.net import link_routes
+from wgmap.net.nftables import nftrules, nftsets
+from wgmap.net.nftables.text_rules import Rules
+from wgmap.protocol.shared_gateways import SLOTS, TenantBytes
+from wgmap.wg.process import exists
+from wgmap_agent.host.desired import MAX_LINK_ROUTES
+from wgmap_agent.host.firewall import connections
+from wgmap_agent.shared_gateway import machine_rules
+from wgmap_agent.shared_gateway.addresses import link_of
+from wgmap_agent.shared_gateway.machine_rules import COUNTERS, Machine, Tenant, counter_name
+
+NAME = "wgmap_tenants"
+MODULES = (
+    "nf_tables, nft_chain_nat, nft_connlimit, nft_ct, nft_fib_inet, nft_limit, nft_masq,"
+    " nft_numgen and nft_objref"
+)
+FOR_EXITS = Fraction(7, 8)  # of the machine's table of connections
+
+
+class MachineTable(Rules):
+    """The machine's nftables table, which ``fit`` reconciles. Methods block; raise NetworkError."""
+
+    def __init__(self) -> None:
+        """Open the sockets. ``close`` leaves the table in place."""
+        super().__init__(NAME, MODULES)
+        self._initial_state = ""  # declarations that are written with the rules, but not compared
+
+    def fit(self, machine: Machine, tenants: Iterable[Tenant]) -> dict[str, TenantBytes]:
+        """Make the nftables table serve exactly these tenants; return removed ones' last counters.
+
+        It writes only if something differs. Call it before a tenant's link is made, and every few
+        seconds to follow the machine's networks. The caller enables IPv4 forwarding.
+        """
+        found = self.read_counters()
+        counters = {
+            tenant: found.get(tenant.id, TenantBytes(epoch=secrets.token_hex(8)))
+            for tenant in sorted(tenants)
+        }
+        epochs = {tenant: counted.epoch for tenant, counted in counters.items()}
+        values = {
+            counter_name(counter, tenant.id, counted.epoch): getattr(counted, counter)
+            for tenant, counted in counters.items()
+            for counter in COUNTERS
+        }
+        new_tenants = [tenant for tenant in counters if tenant.id not in found]
+        linked = [tenant for tenant in new_tenants if exists(link_of(tenant.slot).name)]
+        self._initial_state = machine_rules.unknown_sessions(linked)
+        # An existing counter keeps its value. These values matter if a flush precedes the write.
+        for name, value in values.items():
+            self._initial_state += f"counter {name} {{ packets 0 bytes {value} }}\n"
+        routes = link_routes.read(MAX_LINK_ROUTES + 3 * SLOTS)
+        connected = [route.prefix for route in routes if route.is_connected]
+        limits = connections.read_limits(FOR_EXITS, machine.shares.connections)
+        self.repair_rules(machine_rules.render(machine, epochs, connected, limits))
+        return self._take_counters(found.keys() - {tenant.id for tenant in counters})
+
+    def read_counters(self) -> dict[str, TenantBytes]:
+        """Return each tenant's traffic counters, in bytes of whole IP packets, by tenant ID."""
+        values = defaultdict[tuple[str, str], dict[str, int]](dict)
+        for name, value in nftrules.read_bytes(self._reader, NAME).items():
+            match name.split("/"):
+                case [counter, tenant_id, epoch] if counter in COUNTERS:
+                    values[tenant_id, epoch][counter] = value
+        return {
+            tenant_id: TenantBytes(epoch, **counted)
+            for (tenant_id, epoch), counted in values.items()
+            if len(counted) == len(COUNTERS)
+        }
+
+    def remove(self) -> None:
+        """Remove the table. The tenants' links must be gone."""
+        self.write_rules(None)
+
+    def _take_counters(self, tenant_ids: set[str]) -> dict[str, TenantBytes]:
+        """Delete the counters of former tenants, and return their values."""
+        if not tenant_ids:
+            return {}
+        final = {key: value for key, value in self.read_counters().items() if key in tenant_ids}
+        for tenant_id, counted in final.items():
+            names = (counter_name(counter, tenant_id, counted.epoch) for counter in COUNTERS)
+            nftsets.commit(self._reader, {NAME: [nftrules.delete_counter(name) for name in names]})
+        return final
+
+    def _replace_rules(self, text: str) -> None:
+        super()._replace_rules(self._initial_state + text)

@@ -1,0 +1,57 @@
+"""Per-tenant quotas for the kernel's neighbour tables (ARP and IPv6 ND).
+
+All namespaces share these tables, and the kernel has no limit for one of them. Root in a namespace
+could fill them through links of its own, and then no tunnel of the machine could send. So the
+tables are enlarged, and the supervisor replaces a namespace that exceeds its share. Constants are
+those of linux/neighbour.h. All functions raise NetworkError.
+"""
+
+import errno
+import socket
+import struct
+from contextlib import closing
+
+from wgmap.net import netlink, sysctl
+from wgmap.net.errors import named_errors, suppress_errno
+
+SHARE = 256  # An honest tenant has one entry.
+TABLE_SIZE = 1 << 20  # in each table; the kernel's default is 1,024
+_RTM_GETNEIGH = 30
+_RTM_GETNEIGHTBL = 66
+_NDTA_CONFIG = 5
+_NUD_NOARP = 0x40
+_NTF_EXT_LEARNED = 0x10
+_NDMSG = struct.Struct("=8xHBx")  # state, flags
+_NDTMSG_BYTES = 4
+_NDT_CONFIG = struct.Struct("=4xI")  # entries
+
+
+def enlarge_tables() -> None:
+    """Raise the size of the kernel's neighbour tables to TABLE_SIZE."""
+    for family in ("ipv4", "ipv6"):
+        setting = "net", family, "neigh", "default", "gc_thresh3"
+        with suppress_errno(errno.ENOENT):  # Only the first namespace has the setting.
+            sysctl.write(*setting, value=max(TABLE_SIZE, int(sysctl.read(*setting))))
+
+
+def count_all() -> int:
+    """Return the number of neighbour entries in all namespaces together, without a dump."""
+    tables = _dump(_RTM_GETNEIGHTBL, _NDTMSG_BYTES)
+    configs = (netlink.nested(table[_NDTMSG_BYTES:], _NDTA_CONFIG) for table in tables)
+    return sum(_NDT_CONFIG.unpack_from(config)[0] for config in configs if config)
+
+
+def exceeds_share() -> bool:
+    """Return whether the calling thread's namespace has more than SHARE neighbour entries.
+
+    Those of tunnels do not count: devices can cause them, and the kernel evicts them at any time.
+    It never evicts an entry that is marked as learned externally.
+    """
+    entries = map(_NDMSG.unpack_from, _dump(_RTM_GETNEIGH, _NDMSG.size))
+    lasting = [state for state, flags in entries if state != _NUD_NOARP or flags & _NTF_EXT_LEARNED]
+    return len(lasting) > SHARE
+
+
+def _dump(kind: int, header_bytes: int) -> list[bytes]:
+    with named_errors("list neighbours"), closing(netlink.Netlink(socket.NETLINK_ROUTE)) as kernel:
+        return kernel.ask(netlink.request(kind, netlink.NLM_F_DUMP, bytes(header_bytes)))

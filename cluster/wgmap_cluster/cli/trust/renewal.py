@@ -1,0 +1,175 @@
+"""``wgmap trust renew``: reissue all certificates, and sync the servers' peers to the ledger.
+
+The servers' lists can remove a peer from the ledger, but a compromised server could disconnect that
+peer anyway. They add only certificates that the ledger's own key has signed. A run can be
+interrupted and repeated at any point. It renews or reports every peer, because one that it skipped
+would keep all later certificates valid.
+"""
+
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from wgmap.errors import ConflictError, UnavailableError, WgmapError
+from wgmap.protocol.trust import Certificate, Kind
+from wgmap_cluster.cli.peers import PAGE_SIZE, fetch_peer, fetch_peers
+from wgmap_cluster.cli.trust.signing import SigningRegistrar, decode, unix_time
+from wgmap_cluster.signing.ledger import Entry
+from wgmap_cluster.signing.signer import Change
+
+FORGOTTEN_SHARE = 10  # Removing more than 1 in this many peers from the ledger needs --yes.
+
+
+@dataclass
+class Outcome:
+    """The result of a certificate renewal: the number renewed, and peers' names by outcome."""
+
+    renewed: int = 0
+    invited: list[str] = field(default_factory=list)  # Open invitations keep the floor low.
+    forgotten: list[str] = field(default_factory=list)
+    taken_back: list[str] = field(default_factory=list)
+    unknown: list[str] = field(default_factory=list)  # at the servers, but not in the ledger
+    unproven: list[str] = field(default_factory=list)  # still with the keys of their invitations
+    other_fence: list[str] = field(default_factory=list)  # by their tags at the servers
+    failed: dict[str, str] = field(default_factory=dict)  # with the reasons
+
+
+class _Listed(NamedTuple):
+    """A peer or an open invitation as the servers list it, with its certificate."""
+
+    name: str
+    certificate: Certificate | None
+    invited_until: float = 0
+
+
+class Renewal:
+    """One run of ``wgmap trust renew``."""
+
+    def __init__(self, registrar: SigningRegistrar) -> None:
+        self._registrar = registrar
+        self._client = registrar.client
+        self._signer = registrar.signer
+        self._ledger = registrar.signer.ledger
+        self._outcome = Outcome()
+
+    def run(self, *, may_forget_many: bool) -> Outcome:
+        """Renew the certificates of all peers.
+
+        Raises WgmapError if the servers are unreachable, or lack too many of the ledger's peers.
+        """
+        with self._registrar.locked():
+            last_serial = self._ledger.serial
+        # Invitations come first, so that a host that joins meanwhile is in one of the lists.
+        invitations = self._list_invitations()
+        peers = self._list_peers()
+        with self._registrar.locked(), self._ledger.transaction():
+            entries = self._ledger.entries()
+            # Other signers have changed these meanwhile, so the lists may lack them.
+            recent = {each.number for each in entries if each.certificate.serial > last_serial}
+            self._take_back(peers + invitations)
+            present = self._match(peers)
+            gone = self._find_gone(present.keys() | recent, invitations)
+            if len(gone) * FORGOTTEN_SHARE > len(entries) and not may_forget_many:
+                raise ConflictError(
+                    f"nothing was renewed: the servers lack {len(gone)} of the ledger's"
+                    f" {len(entries)} peers, such as {gone[0].name}; --yes forgets them permanently"
+                )
+            self._signer.raise_floor(gone)
+        self._outcome.forgotten = [entry.name for entry in gone]
+        for done, (number, name) in enumerate(present.items()):
+            self._client.progress.say(f"renewed {done} of {len(present)} peers")
+            try:
+                self._renew(number, name)
+            except UnavailableError:
+                raise
+            except WgmapError as error:
+                self._outcome.failed[name] = str(error)
+        return self._outcome
+
+    def _list_invitations(self) -> list[_Listed]:
+        views = self._client.get("/v1/invitations", {"tenant": self._registrar.tenant})
+        now = unix_time()
+        return [
+            _Listed(view["name"], self._registrar.certificate_in(view), now + view["expires_s"])
+            for view in views
+            if view["state"] == "open"
+        ]
+
+    def _list_peers(self) -> list[_Listed]:
+        views = fetch_peers(self._client, {"tenant": self._registrar.tenant}, PAGE_SIZE)
+        live = (view for view in views if not view["revoked"])
+        peers = (_Listed(view["name"], self._registrar.certificate_in(view)) for view in live)
+        return sorted(peers, key=_order)
+
+    def _take_back(self, listed: list[_Listed]) -> None:
+        floors = (each.certificate.floor for each in listed if each.certificate)
+        self._ledger.raise_floor(max(floors, default=0))
+        for _, certificate, invited_until in listed:
+            if certificate and self._signer.recover(certificate, invited_until):
+                self._outcome.taken_back.append(certificate.name)
+
+    def _match(self, peers: list[_Listed]) -> dict[int, str]:
+        """Map the signer's number for each peer that has joined to its name on the servers."""
+        present = {}
+        for name, certificate, _ in peers:
+            number = self._number_of(certificate) if certificate else 0
+            entry = self._ledger.entry(number) if number else self._ledger.find(name)
+            if entry is None:
+                self._outcome.unknown.append(name)
+            elif self._registrar.has_joined(entry, certificate):
+                present[entry.number] = name
+        return present
+
+    def _number_of(self, certificate: Certificate) -> int:
+        """Return the number of a certificate's peer in the signer's database (the ledger), or 0.
+
+        This also finds long superseded certificates, which a restored cluster may have.
+        """
+        serial = certificate.serial
+        return self._ledger.peer_of(serial) or self._ledger.peer_named(certificate.name, serial)
+
+    def _find_gone(self, kept: set[int], invitations: list[_Listed]) -> list[Entry]:
+        """Return the peers in the signer's database that are neither in ``kept`` nor invited.
+
+        An invitation's expiry is taken from that database, so that no server can extend it.
+        """
+        open_certificates = {each.certificate for each in invitations}
+        gone = []
+        for entry in self._ledger.entries():
+            if entry.number in kept:
+                continue
+            if entry.certificate in open_certificates and entry.invited_until > unix_time():
+                self._outcome.invited.append(entry.name)
+            else:
+                gone.append(entry)
+        return gone
+
+    def _renew(self, number: int, name: str) -> None:
+        view = fetch_peer(self._client, name, self._registrar.tenant)
+        shown = self._registrar.certificate_in(view)
+        with self._registrar.locked():
+            entry = self._ledger.entry(number)
+            if entry is None:
+                return  # Another signer has just removed the peer.
+            if not self._registrar.has_joined(entry, shown):
+                raise ConflictError(
+                    f"the servers no longer show the certificate of {entry.name}; unless its host"
+                    " was just invited again, a map server may be compromised"
+                )
+            proof = decode(view["proof"])
+            signed = self._signer.renew(entry.name, unix_time(), proof, decode(view["data_key"]))
+            self._registrar.deliver(signed, name)
+        self._outcome.renewed += 1
+        if self._signer.is_unproven(signed.entry):
+            self._outcome.unproven.append(entry.name)
+        if self._signer.fence_after(Change(tags=tuple(view["tags"]))) != entry.certificate.fence:
+            self._outcome.other_fence.append(entry.name)
+
+
+def _order(listed: _Listed) -> tuple[bool, int]:
+    """Return the sort key for renewal: groups first, then the oldest certificates.
+
+    The oldest are those that an interrupted run has not reached.
+    """
+    if listed.certificate is None:
+        return True, 0
+    return listed.certificate.kind is not Kind.GROUP, listed.certificate.serial

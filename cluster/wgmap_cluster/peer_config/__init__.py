@@ -1,0 +1,1 @@
+"""Renders the files that peers get: a host's identity, and a device's wg-quick configuration."""

@@ -1,0 +1,1 @@
+"""What each process of a server needs: state directory, capabilities, watchdog and CPU budgets."""
