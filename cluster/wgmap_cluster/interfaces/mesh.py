@@ -42,7 +42,9 @@ from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Server
 from wgmap_cluster.stream.watch import follow
 
-KEEPALIVE_S = 10
+# WireGuard replaces a session if it sends data and then receives nothing for 15 s. With shorter
+# intervals, the other server's keepalives would hide a session that works in one direction only.
+KEEPALIVE_S = 20
 HANDSHAKE_TIMEOUT_S = 1.0  # It doubles with each round through the candidates.
 MAX_HANDSHAKE_TIMEOUT_S = 30.0
 LOST_AFTER_S = 12.0  # of silence; members of the log send each other notes far more often
