@@ -107,7 +107,7 @@ def test_switching_the_storage_engine_in_the_configuration_file_is_refused(
 
 
 def test_the_raft_engine_imports_no_etcd_or_grpc_library() -> None:
-    programs = ("founding", "supervisor.supervisor", "cli.doctor_checks", "replica.__main__")
+    programs = "setup.founding", "supervisor.supervisor", "cli.doctor_checks", "replica.__main__"
     modules = ", ".join(f"wgmap_cluster.{name}" for name in (*programs, "admin.__main__"))
     script = f"import sys, {modules}; print(*sys.modules)"
     imported = subprocess.check_output([sys.executable, "-c", script], text=True).split()
