@@ -161,15 +161,16 @@ def without(lab: Lab, name: str, *chains: str) -> Iterator[None]:
     def rules() -> list[str]:
         return [lab.run(member.netns, "nft", f"list chain inet {place}") for place in places]
 
-    before = rules()
     pid = member.pids["agent"]
     assert pid is not None
     with paused(pid):
         lab.run(member.netns, "nft", "; ".join(f"flush chain inet {place}" for place in places))
         for place in places:
             empty_twin_chain(Namespace(member.netns), pid, *place.split())
+        emptied = set(rules())
         yield
-    wait_until(lambda: rules() == before, "the agent repairs its rules")
+    # The new rules may differ from the former ones, because they follow the member's routes.
+    wait_until(lambda: emptied.isdisjoint(rules()), "the agent repairs its rules")
 
 
 def assert_stopped_by(
