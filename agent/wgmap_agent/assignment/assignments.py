@@ -31,7 +31,7 @@ SUSPENDED_FIX = "ask the network's operator, who can run: wgmap peer resume, or 
 
 
 class Outcome(NamedTuple):
-    """What the caller must do after a new assignment: the files to save, and whether to reload."""
+    """The effects of a new assignment: the files to save, and whether to reload."""
 
     identity: dict[str, Any] | None  # the content for the identity file; None if that stays
     needs_reload: bool  # The next core sends the report, once the kernel has been changed.

@@ -35,7 +35,7 @@ class Readiness(NamedTuple):
 def check(
     identity: Identity, interface: str, reach: Reach, addresses: Collection[IPAddress]
 ) -> Readiness:
-    """Find what keeps a host from forwarding for its networks, its group or its exit's clients.
+    """Check whether a host can forward for its networks, its group and its exit's clients.
 
     ``interface`` is the data interface, and ``addresses`` are the host's global ones in the
     underlay. A standby member has the same requirements as the holder.

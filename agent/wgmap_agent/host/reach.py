@@ -1,4 +1,4 @@
-"""Finds what a host can reach from its routes and link states, without probing other machines."""
+"""Finds a host's reachable networks from its routes and link states, without sending probes."""
 
 from collections.abc import Collection, Iterable
 from ipaddress import ip_address

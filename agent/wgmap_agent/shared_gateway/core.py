@@ -19,7 +19,7 @@ STARTING = "its agent is starting"
 
 
 class Version(NamedTuple):
-    """What is installed in a slot: the tenant's ID, and digests of its files and settings."""
+    """The tenant that is installed in a slot: its ID, and digests of its files and settings."""
 
     tenant: str  # the ID; empty if the slot is damaged or half made
     digest: str  # of the files with which its programs were started; empty before that

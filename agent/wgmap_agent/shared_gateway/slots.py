@@ -53,7 +53,7 @@ class Slots:
         return self._config.first_uid + slot
 
     def installed(self) -> dict[int, Version]:
-        """Return what is installed (tenant ID and digests) in each slot, even a half-made one."""
+        """Return the installed tenant (ID and digests) of each slot, even of a half-made one."""
         names = (path.name for path in self._config.directory.iterdir())
         return {slot: self._version(slot) for slot in map(int, filter(str.isdecimal, names))}
 

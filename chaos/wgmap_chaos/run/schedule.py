@@ -118,7 +118,7 @@ def _parse(entry: str) -> tuple[FaultType, ...]:
 
 
 def _lack_of_lab(kind: FaultType, run: RunSection) -> str:
-    """Name what a fault needs and the scenario's lab lacks, such as a NAT; "" if nothing."""
+    """Name a fault's requirement that the scenario's lab lacks, such as a NAT; "" if none."""
     nats = sum(group.kind is not Nat.FIREWALL for group in run.nat)
     for needed, present, things in (
         (kind.servers, run.servers, "servers"),

@@ -1,1 +1,1 @@
-"""What a server knows about the servers of its cluster: their list, and their endpoints."""
+"""A server's view of its cluster's membership: the list of servers, and their endpoints."""

@@ -69,7 +69,7 @@ class Profile(Struct, frozen=True, weakref=True, dict=True, cache_hash=True):
     is_exit: bool = False
 
     def parts(self, selectors: Iterable[Selector], *, is_destination: bool = False) -> list[bytes]:
-        """Return what ACL selectors match at this peer: its own addresses (OWN), or networks."""
+        """Return this peer's parts that ACL selectors match: its addresses (OWN), or networks."""
         matching = (
             selector.network for selector in selectors if self.tags.issuperset(selector.tags)
         )

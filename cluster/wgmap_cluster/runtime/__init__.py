@@ -1,1 +1,1 @@
-"""What each process of a server needs: state directory, capabilities, watchdog and CPU budgets."""
+"""The runtime of a server's processes: state directory, capabilities, watchdog and CPU budgets."""
