@@ -78,7 +78,9 @@ class Child:
             else:
                 delay_s = min(max(FIRST_RESTART_DELAY_S, 2 * delay_s), MAX_RESTART_DELAY_S)
             status = _exit_status(code)
-            _LOG.error(f"{self.name} exited", exit=status, uptime_s=uptime_s, restart_in_s=delay_s)
+            # A reload stops every child, and must not raise an operator's alerts for logged errors.
+            log = _LOG.info if code in (ExitCode.OK, -signal.SIGTERM) else _LOG.error
+            log(f"{self.name} exited", exit=status, uptime_s=uptime_s, restart_in_s=delay_s)
             await asyncio.sleep(delay_s)
 
     async def restart(self) -> None:

@@ -151,6 +151,7 @@ def test_a_reload_restarts_the_children_and_answers_meanwhile(
     assert after["supervisor"] == before["supervisor"]
     assert all(after[role] != before[role] for role in ROLES if role != "supervisor")
     assert "wgmap-server: reloaded" in capsys.readouterr().err
+    assert all(f"info supervisor: {role} exited" in server.output() for role in ROLES[1:])
     assert main(["reload", "--config", str(server.config)]) == 0
     assert "nothing has changed" in capsys.readouterr().err
     assert server.pids() == after
