@@ -14,8 +14,9 @@ from collections.abc import (
     Iterable,
     Iterator,
 )
-from contextlib import contextmanager
+from contextlib import asynccontextmanager, contextmanager
 from functools import partial
+from ipaddress import ip_network
 from typing import Any, Self
 
 from pyroute2 import AsyncIPRoute
@@ -30,6 +31,7 @@ from wgmap.addresses import IPAddress, IPNetwork
 from wgmap.net import netlink, sysctl, tc
 from wgmap.net.errors import NetworkError, suppress_errno
 from wgmap.net.routes import (
+    LOCAL_TABLE,
     MAIN_TABLE,
     PROTOCOL,
     SCOPE_UNIVERSE,
@@ -45,6 +47,7 @@ from wgmap.net.udp import FAMILIES
 
 DUMP_RETRY_DELAYS_S = (0.01, 0.03, 0.1, 0.3)
 RULE_PRIORITY = 4342
+_HOST_SCOPE = 254  # RT_SCOPE_HOST
 _ANY_SCOPE = 255  # RT_SCOPE_NOWHERE; in a deletion it matches every route
 _IPV6_DEFAULT_METRIC = 1024
 _SIOCGIFINDEX = 0x8933
@@ -296,7 +299,28 @@ class Network:
         flags = {"flags": ifaddrmsg.IFA_F_NODAD} if address.version == 6 else {}
         with _network_errors(f"add {address} to {interface}", {errno.EEXIST}):
             fields = self._address_fields(interface, address)
-            await self._netlink.addr("add", **fields, **flags, scope=scope)
+            async with self._bindable(interface, address.ip):
+                await self._netlink.addr("add", **fields, **flags, scope=scope)
+
+    @asynccontextmanager
+    async def _bindable(self, interface: str, address: IPAddress) -> AsyncIterator[None]:
+        """Let programs bind to an address while it is being added.
+
+        Linux announces a new IPv4 address before it adds the local route that bind(2) requires.
+        dnsmasq binds at that announcement, and does not try again, so a gateway's devices would be
+        left without DNS. A temporary local route closes that gap. IPv6 needs none.
+        """
+        if address.version == 6:
+            yield
+            return
+        route = Route(ip_network(address), interface, table=LOCAL_TABLE)
+        fields = self._route_fields(route) | {"type": "local", "scope": _HOST_SCOPE}
+        with _network_errors(f"local route to {address}", {errno.EEXIST}):
+            await self._netlink.route("add", **fields)
+        try:
+            yield
+        finally:
+            await self.delete_route(route)
 
     async def delete_address(self, interface: str, address: IPInterface) -> None:
         """Delete an address if it exists."""

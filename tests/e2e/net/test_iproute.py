@@ -4,8 +4,10 @@ import asyncio
 import contextlib
 import errno
 import ipaddress
+import socket
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 import pytest_asyncio
@@ -96,6 +98,30 @@ async def test_a_secondary_address_survives_the_deletion_of_the_primary(
     addresses = [state.interface for state in await network.addresses()]
     assert second in addresses
     assert first not in addresses
+
+
+@pytest.mark.parametrize("is_up", [False, True])
+async def test_an_ipv4_address_can_be_bound_before_linux_announces_it(
+    network: Network, namespace: Namespace, port: str, is_up: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """dnsmasq binds once, when it hears of an address."""
+    add = network._netlink.addr
+    bound = []
+
+    async def bind_and_add(command: str, **fields: Any) -> None:
+        with namespace.entered(), socket.socket() as listener:
+            listener.bind((fields["address"], 53))
+            bound.append(listener.getsockname()[0])
+        await add(command, **fields)
+
+    if is_up:
+        await network.up(port)
+    monkeypatch.setattr(network._netlink, "addr", bind_and_add)
+    for _ in range(2):  # The second time, the address exists.
+        await network.add_address(port, EID4)
+        [route] = namespace.ip("-4", "route", "show", "table", "all", "dev", port).splitlines()
+        assert "proto kernel" in route
+    assert bound == [str(EID4.ip)] * 2
 
 
 async def test_routes_carry_the_preferred_source(
