@@ -50,7 +50,7 @@ from wgmap_chaos.lab.topology import (
     Router,
     Topology,
 )
-from wgmap_chaos.lab.underlay import plug_in
+from wgmap_chaos.lab.underlay import BRIDGE_MAC, plug_in
 from wgmap_chaos.lab.waiting import Deadline
 
 NAME = "edge"
@@ -308,7 +308,8 @@ class SharedGateway:
             machine.namespace.ip("route", "replace", "default", "via", router)
 
         home = Namespace(self._home.netns)
-        home.ip("link", "add", self._home.lan, "up", "type", "bridge", "forward_delay", "0")
+        bridge = "address", BRIDGE_MAC, "type", "bridge", "forward_delay", "0"
+        home.ip("link", "add", self._home.lan, "up", *bridge)
         home.ip("address", "add", str(self._home.gateway), "dev", self._home.lan)
         home.run("sysctl", "-qw", "net.ipv4.ip_forward=1")
         # A packet for the router itself would take its port away from a phone.

@@ -21,8 +21,9 @@ from wgmap_chaos.lab.waiting import Deadline
 RELAY_NAME = "relay"
 START_S = 20.0
 _DRAIN_S = 1.0
-# Without a fixed MAC address a bridge borrows a port's, and changes it when that port leaves.
-_BRIDGE_MAC = "02:00:c0:00:02:fe"
+# Without a fixed MAC address a bridge borrows a port's, and changes it as ports come and go.
+# A flow that starts with a frame to the former MAC address is then tracked without NAT for good.
+BRIDGE_MAC = "02:00:c0:00:02:fe"
 # Deleting an address must not delete those that were added after it.
 _SYSCTLS = (
     "net.ipv4.conf.all.promote_secondaries=1",
@@ -55,7 +56,7 @@ def lan_script(topology: Topology, router: Router) -> str:
 
 def _bridge(name: str, nodes: Iterable[Node]) -> list[str]:
     lines = [
-        f"link add name {name} address {_BRIDGE_MAC} type bridge mcast_snooping 0 forward_delay 0",
+        f"link add name {name} address {BRIDGE_MAC} type bridge mcast_snooping 0 forward_delay 0",
         f"link set dev {name} up",
     ]
     for node in nodes:
