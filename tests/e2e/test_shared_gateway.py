@@ -17,6 +17,7 @@ from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple
 
@@ -153,7 +154,12 @@ def no_loss(gateway: SharedGateway, *tenants: str) -> Iterator[None]:
         with sockets(*ends, HOST) as (client, server):
             for number in itertools.count():
                 is_last = is_over.wait(PAUSE_S)
-                exchange(client, server, f"{tenant} {number}".encode(), tenant.encode())
+                sent_at = datetime.now(UTC)
+                try:
+                    exchange(client, server, f"{tenant} {number}".encode(), tenant.encode())
+                except TimeoutError as error:
+                    error.add_note(f"{tenant} lost a packet at {sent_at}\n{gateway.describe()}")
+                    raise
                 if is_last:
                     return
 

@@ -23,7 +23,7 @@ from wgmap.net.nftables.syntax import (
     chain,
     dynamic_set,
 )
-from wgmap.net.nftables.text_rules import twinned
+from wgmap.net.nftables.text_rules import static_map, twinned
 from wgmap.protocol import nat_probe, search
 from wgmap.protocol.shared_gateways import LINK_NETWORK, SLOTS, ports_of
 from wgmap_agent.host.firewall import connections
@@ -219,14 +219,12 @@ def _translation_chains(machine: Machine, tenants: Collection[Tenant]) -> str:
     own = machine.own_address
     floating = machine.floating_address
 
-    def inwards(destination: IPv4Address, ports: Mapping[IPv4Address, int], end: str) -> str:
-        owners = (f"{port} : {address}" for address, port in ports.items())
-        return _lookup(f"ip daddr {destination} ip daddr set udp dport map", owners, end)
+    def inwards(destination: IPv4Address, port: str, end: str) -> str:
+        return f"ip daddr {destination} ip daddr set udp dport map @{port}_port_owners {end}"
 
-    def outwards(inner_port: int, ports: Mapping[IPv4Address, int]) -> str:
-        outer = (f"{address} : {port}" for address, port in ports.items())
-        start = f"udp sport {inner_port} udp sport set ip saddr map"
-        return _lookup(start, outer, f"ip saddr set {own} accept")
+    def outwards(inner_port: int, port: str) -> str:
+        set_port = f"udp sport set ip saddr map @{port}_ports"
+        return f"udp sport {inner_port} {set_port} ip saddr set {own} accept"
 
     sources = (
         f"{address} . {port}"
@@ -237,6 +235,11 @@ def _translation_chains(machine: Machine, tenants: Collection[Tenant]) -> str:
     too_many = meters.over_rate("fragments", "ip saddr", Rate(FRAGMENTS_PER_S, FRAGMENT_BURST))
     return (
         meters.declarations()
+        + _dnat_map("device_port_owners", devices)
+        + _dnat_map("data_port_owners", data)
+        + _dnat_map("control_port_owners", control)
+        + _snat_map("data_ports", data)
+        + _snat_map("control_ports", control)
         + base_chain(
             "before_reassembly",
             "prerouting",
@@ -259,16 +262,16 @@ def _translation_chains(machine: Machine, tenants: Collection[Tenant]) -> str:
             f"iifname {_LINKS} goto from_tenant",
             'iifname "lo" accept',
             "meta l4proto != udp accept",
-            inwards(floating, devices, "notrack accept"),
-            inwards(own, data, f"udp dport set {DATA_PORT} notrack accept"),
-            inwards(own, control, f"udp dport set {CONTROL_PORT} notrack accept"),
+            inwards(floating, "device", "notrack accept"),
+            inwards(own, "data", f"udp dport set {DATA_PORT} notrack accept"),
+            inwards(own, "control", f"udp dport set {CONTROL_PORT} notrack accept"),
             comment="Stateless DNAT to the UDP ports of tenants; filter their requests to"
             " the exit and resolvers",
         )
         + chain(
             "outer_source",
-            outwards(DATA_PORT, data),
-            outwards(CONTROL_PORT, control),
+            outwards(DATA_PORT, "data"),
+            outwards(CONTROL_PORT, "control"),
             f"ip saddr set {floating}",
         )
         + base_chain(
@@ -279,6 +282,18 @@ def _translation_chains(machine: Machine, tenants: Collection[Tenant]) -> str:
             comment="Stateless SNAT for the UDP ports of tenants",
         )
     )
+
+
+def _dnat_map(name: str, ports: Mapping[IPv4Address, int]) -> str:
+    """Declare a map from the machine's UDP ports to the addresses of their tenants."""
+    elements = (f"{port} : {address}" for address, port in ports.items())
+    return static_map(name, "inet_service : ipv4_addr", SLOTS, elements)
+
+
+def _snat_map(name: str, ports: Mapping[IPv4Address, int]) -> str:
+    """Declare a map from the addresses of tenants to their UDP ports on the machine."""
+    elements = (f"{address} : {port}" for address, port in ports.items())
+    return static_map(name, "ipv4_addr : inet_service", SLOTS, elements)
 
 
 def _session_chains() -> str:
@@ -487,8 +502,9 @@ def _counting_chain(counter: str, epochs: Mapping[Tenant, str]) -> str:
         f'{tenant.address} : "{counter_name(counter, tenant.id, epoch)}"'
         for tenant, epoch in epochs.items()
     )
-    count = _lookup(f"counter name {_tenant_field(counter)} map", names, "goto admit")
-    return chain(f"count_{counter}", count)
+    counters = static_map(f"{counter}_counters", "ipv4_addr : counter", SLOTS, names)
+    count = f"counter name {_tenant_field(counter)} map @{counter}_counters goto admit"
+    return counters + chain(f"count_{counter}", count)
 
 
 def _tenant_field(flow: str) -> str:
@@ -496,6 +512,6 @@ def _tenant_field(flow: str) -> str:
 
 
 def _lookup(start: str, elements: Iterable[str], end: str) -> str:
-    """Return a rule with an inline set or map of ``elements``; "" if there are none."""
+    """Return a rule with an anonymous set of ``elements``; "" if there are none."""
     listed = ", ".join(elements)
     return f"{start} {{ {listed} }} {end}" if listed else ""

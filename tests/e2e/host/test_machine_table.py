@@ -9,6 +9,7 @@ import os
 import socket
 import struct
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from ipaddress import IPv4Address, ip_network
 from pathlib import Path
@@ -19,6 +20,7 @@ import pytest
 from support.connections import drain
 from support.frozen_rates import freeze_rates
 from support.netns import Namespace, Netbed, netbed, taken
+from support.waiting import TIMEOUT_S
 from wgmap.addresses import Endpoint
 from wgmap.checksum import internet_checksum
 from wgmap.net.rawport import build_packet
@@ -83,6 +85,7 @@ WAYS = {
     (CORE, f"{CORE.address}:40000"): {"resolver"},
 }
 HEADERS = 28  # bytes of IP and UDP
+REWRITES = 300  # With anonymous maps, a few of a hundred rewrites lose a packet.
 UDP_SEGMENT = 103  # udp(7)
 INITIATION = b"\1".ljust(148, b"\0")
 RESPONSE = b"\2\0\0\0abcd".ljust(92, b"\0")
@@ -494,6 +497,39 @@ def test_sessions_survive_an_nftables_flush_and_the_counters_get_a_new_epoch(sit
     site.send(site.outside, INTERNET, f"{FLOATING}:20000", DATA)
     assert drain(gateway) == [DATA]
     assert site.table.read_counters()["acme"].epoch != before.epoch
+
+
+def test_no_rule_has_an_anonymous_map(site: Site) -> None:
+    """Such a map loses packets when its rule is replaced. The drill below shows that."""
+    ruleset = site.machine.run("nft", "list ruleset")
+    assert "map @" in ruleset
+    assert "map {" not in ruleset
+
+
+@pytest.mark.drill
+def test_a_tenant_loses_no_packet_while_another_is_added_and_removed() -> None:
+    """Packets and rewrites race only on two CPUs, and the fixture ``site`` allows only one."""
+    unlimited = Shares(megabits_per_s=10_000, packets_per_s=1_000_000)
+    with netbed("mt") as bed, ExitStack() as stack, ThreadPoolExecutor(1) as pool:
+        site = Site(bed, stack)
+        site.fit(shares=unlimited)
+        site.send_as(ACME, 20000, INTERNET, RESPONSE)
+        device = site.listen(site.outside, 7001)
+        gateway = site.listen(site.inside[ACME], 20000)
+        device.settimeout(TIMEOUT_S)
+        gateway.settimeout(TIMEOUT_S)
+
+        def rewrite() -> None:
+            for number in range(REWRITES):
+                site.fit(TENANTS if number % 2 else (ACME, BOLT), unlimited)
+
+        rewriting = pool.submit(rewrite)
+        while not rewriting.done():
+            device.sendto(DATA, (f"::ffff:{FLOATING}", 20000))
+            assert gateway.recv(2000) == DATA
+            gateway.sendto(DATA, ("::ffff:203.0.113.7", 7001))
+            assert device.recv(2000) == DATA
+        rewriting.result()
 
 
 def test_replies_to_the_exit_never_reach_the_machine_during_a_flush(site: Site) -> None:

@@ -1,4 +1,4 @@
-"""The owner of nftables tables in a real kernel: the comments on chains, and the last repair."""
+"""The owner of nftables tables in a real kernel: comments, static maps, and the last repair."""
 
 import asyncio
 import re
@@ -10,7 +10,7 @@ import pytest
 
 from support.netns import Namespace, netbed
 from wgmap.net.nftables.syntax import base_chain
-from wgmap.net.nftables.text_rules import Rules, WholeTable, twinned
+from wgmap.net.nftables.text_rules import OTHER_RULES, Rules, WholeTable, static_map, twinned
 from wgmap_agent.host.firewall.access_filter import BASE_CHAINS, AccessFilter
 
 pytestmark = pytest.mark.netns
@@ -55,6 +55,43 @@ def test_a_table_beside_another_shares_its_keeper_and_closes_with_it(host: Names
         assert first.keeper.is_repair_due()
         assert second.owned_name in host.run("nft", "list tables")
     assert not host.run("nft", "list tables")
+
+
+def port_map(*elements: str) -> str:
+    return RULES + static_map("ports", "inet_service : inet_service", 2, elements)
+
+
+def mapped_ports(host: Namespace) -> set[str]:
+    return set(re.findall(r"\d+ : \d+", host.run("nft", "list map inet ours ports")))
+
+
+def test_a_write_replaces_the_elements_of_a_static_map_and_keeps_those_of_a_set(
+    host: Namespace,
+) -> None:
+    with host.entered(), closing(Rules("ours", "nf_tables")) as table:
+        table.write_rules(RULES + "set kept { type inet_service; elements = { 4242 }; }\n")
+        for elements in ({"1 : 10", "2 : 20"}, {"2 : 21", "3 : 30"}, set[str]()):
+            table.write_rules(port_map(*elements))
+            assert mapped_ports(host) == elements
+            assert table.read_rules() == port_map(*elements)
+    assert "4242" in host.run("nft", "list set inet ours kept")
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        "flush map inet ours ports",
+        "add element inet ours ports { 2 : 20 }",
+        "flush map inet ours ports; add element inet ours ports { 1 : 11 }",
+    ],
+)
+def test_another_programs_change_to_a_static_map_is_repaired(host: Namespace, change: str) -> None:
+    with host.entered(), closing(Rules("ours", "nf_tables")) as table:
+        table.write_rules(port_map("1 : 10"))
+        host.run("nft", change)
+        assert table.read_rules() == OTHER_RULES
+        table.repair_rules(port_map("1 : 10"))
+    assert mapped_ports(host) == {"1 : 10"}
 
 
 async def test_a_flush_after_the_keeper_has_ended_is_repaired_before_the_stop(

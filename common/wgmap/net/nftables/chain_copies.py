@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterable, Iterator
 from wgmap.net.netlink import NLA_F_NESTED, Netlink, attribute, iter_attributes, nested
 from wgmap.net.nftables.nftmaps import MAX_ELEMENTS
 from wgmap.net.nftables.nftrules import CHAIN_FIELDS, Fields, ListedRule, encode, new_rule
-from wgmap.net.nftables.nftsets import GET_ELEMENTS, NEW_ELEMENTS, NEW_SET, Message, dump, get
+from wgmap.net.nftables.nftsets import NEW_ELEMENTS, NEW_SET, Message, get, list_elements
 
 _NEW_CHAIN = 3  # types of messages
 _GET_CHAIN = 4
@@ -76,11 +76,7 @@ def _copy_set(connection: Netlink, table: str, name: str, number: int) -> Iterat
     found = get(connection, _GET_SET, table, selector)
     fields: Fields = {key: found[key] for key in _SET_FIELDS if key in found}
     yield Message(NEW_SET, encode(fields | {_SET_ID: number}))
-    elements = [
-        element
-        for reply in dump(connection, GET_ELEMENTS, table, selector)
-        for _, element in iter_attributes(nested(reply, _ELEMENTS))
-    ]
+    elements = list(list_elements(connection, table, name))
     # The kernel lists the bounds of intervals backwards, but needs each start before its end.
     elements.sort(key=lambda element: (nested(element, 1, 1), not nested(element, 3)))
     for start in range(0, len(elements), MAX_ELEMENTS):

@@ -207,10 +207,19 @@ def list_prefixes(connection: Netlink, table: str, prefix_set: PrefixSet) -> Ite
 
 def list_keys(connection: Netlink, table: str, name: str) -> Iterator[bytes]:
     """Yield the keys in a set. Raises NetworkError, with ENOENT if there is no such set."""
+    for element in list_elements(connection, table, name):
+        yield netlink.nested(element, _NFTA_SET_ELEM_KEY, _NFTA_DATA_VALUE)
+
+
+def list_elements(connection: Netlink, table: str, name: str) -> Iterator[bytes]:
+    """Yield the netlink attributes of each element in a set or map of an inet table.
+
+    Raises NetworkError, with ENOENT if there is no such set.
+    """
     for reply in dump(connection, GET_ELEMENTS, table, string_attribute(_NFTA_SET_NAME, name)):
         elements = netlink.nested(reply, _NFTA_SET_ELEM_LIST_ELEMENTS)
         for _, element in netlink.iter_attributes(elements):
-            yield netlink.nested(element, _NFTA_SET_ELEM_KEY, _NFTA_DATA_VALUE)
+            yield element
 
 
 def dump(

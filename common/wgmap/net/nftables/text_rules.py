@@ -5,7 +5,9 @@ removes. The twin disappears with our socket, and the table itself stays (see ``
 """
 
 import errno
+import re
 import subprocess
+from collections.abc import Iterable
 from functools import partial
 
 from wgmap.net.errors import NetworkError, suppress_errno
@@ -18,6 +20,8 @@ OTHER_RULES = "# not written by this process"
 NFT_TIMEOUT_S = 3.0  # a run of nft takes milliseconds
 MAX_WRITE_ATTEMPTS = 3  # The last one counts, because some hosts change other tables all the time.
 _TWINNED = "# twinned:"  # a comment to nft
+_STATIC = "# static"  # likewise
+_STATIC_MAP = re.compile(rf"^map (\w+) {{ (type [^;]+; size \d+;).* {_STATIC}$", re.MULTILINE)
 
 
 def twinned(*chains: str) -> str:
@@ -27,6 +31,19 @@ def twinned(*chains: str) -> str:
     sets must be stateless.
     """
     return f"{_TWINNED} {' '.join(chains)}\n"
+
+
+def static_map(name: str, types: str, size: int, elements: Iterable[str]) -> str:
+    """Declare a named map of an inet table, whose elements are written and repaired with the rules.
+
+    ``types`` and each of at most ``size`` elements have the form "KEY : VALUE".
+
+    Use this instead of an anonymous map in a rule. Linux empties an anonymous map when the rule is
+    replaced, so a packet that another CPU is still passing through the old rules matches nothing.
+    """
+    listed = ", ".join(elements)
+    content = f"elements = {{ {listed} }}; " if listed else ""
+    return f"map {name} {{ type {types}; size {size}; {content}}} {_STATIC}\n"
 
 
 class Rules(TableOwner):
@@ -50,6 +67,7 @@ class Rules(TableOwner):
         self._table = f"table {family.name.lower()} {name}"  # in nft's syntax
         # The last ``write_rules``: the kernel's encoding of the rules, and our text.
         self._written: tuple[list[nftrules.ListedRule], str] = [], ""
+        self._written_maps: dict[str, set[bytes]] = {}  # the elements of its static maps
 
     def read_rules(self) -> str | None:
         """Return the nft text that we last wrote, if the kernel's table still has those rules.
@@ -62,16 +80,21 @@ class Rules(TableOwner):
         written, text = self._written
         with suppress_errno(errno.ENOENT):  # The table was deleted meanwhile.
             is_dormant = nftrules.is_dormant(self._reader, self.name, self._family)
-            return text if current == written and not is_dormant else OTHER_RULES
+            is_intact = current == written and self._list_static_maps(text) == self._written_maps
+            return text if is_intact and not is_dormant else OTHER_RULES
         return None
 
     def write_rules(self, text: str | None) -> None:
-        """Replace the table's rules atomically, keeping set elements; None removes the table."""
+        """Replace the table's rules and static maps atomically; None removes the table.
+
+        All other named sets and maps keep their elements.
+        """
         if text is None:
             self._run_nft(f"{self._table}\ndelete {self._table}\n")
             self._write_twin([])
             return
         rules: list[nftrules.ListedRule] = []
+        maps: dict[str, set[bytes]] = {}
         twin: list[Message] | None = None
         # We learn the kernel's encoding by listing the table, and another program's transaction
         # may come in between. Its change would then count as ours, and never be repaired.
@@ -79,12 +102,14 @@ class Rules(TableOwner):
             generation = self._read_generation()
             self._replace_rules(text)
             rules = self._list_rules()
+            maps = self._list_static_maps(text)
             twin = self._copy_twinned(text, rules)
             if self._read_generation() == generation + 1:
                 break
         if twin is not None:
             self._write_twin(twin)
         self._written = rules, text
+        self._written_maps = maps
 
     def repair_rules(self, text: str | None) -> None:
         """Write these rules to the nftables table, unless it has them already."""
@@ -93,8 +118,13 @@ class Rules(TableOwner):
 
     def _replace_rules(self, text: str) -> None:
         table = self._table
+        # nft flushes only a table or map that exists, so each is declared first.
+        flushes = f"{table}\nflush {table}\n"
+        for name, definition in _STATIC_MAP.findall(text):
+            named_map = f"map inet {self.name} {name}"
+            flushes += f"add {named_map} {{ {definition} }}\nflush {named_map}\n"
         try:
-            self._run_nft(f"{table}\nflush {table}\n{table} {{\n{text}\n}}\n")
+            self._run_nft(f"{flushes}{table} {{\n{text}\n}}\n")
         except NetworkError:
             # A chain or set of ours may exist with another definition. The agent forwards the
             # packets of established tunnels until it has restored the elements.
@@ -143,6 +173,14 @@ class Rules(TableOwner):
             return list(nftrules.list_rules(self._reader, self.name, self._family))
         except NetworkError as error:
             raise NetworkError("rules of the kernel module nf_tables", error.errno) from error
+
+    def _list_static_maps(self, text: str) -> dict[str, set[bytes]]:
+        """Return the kernel's elements of each static map that ``text`` declares, if it exists."""
+        maps = {}
+        for name, _ in _STATIC_MAP.findall(text):
+            with suppress_errno(errno.ENOENT):
+                maps[name] = set(nftsets.list_elements(self._reader, self.name, name))
+        return maps
 
     def _run_nft(self, script: str) -> None:
         try:
