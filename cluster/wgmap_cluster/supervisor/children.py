@@ -44,6 +44,7 @@ class Child:
         self.process: Process | None = None  # None between two runs
         self.ready = asyncio.Event()
         self._was_ever_ready = False
+        self._is_exit_expected = False  # We have asked the current process to stop.
         launcher = (sys.executable, "-m", watchdog.__name__, str(os.getpid()))
         self._command = (*launcher, module, *arguments)
         self._descriptors = descriptors
@@ -57,6 +58,7 @@ class Child:
         delay_s = 0.0
         while True:
             started_at = now()
+            self._is_exit_expected = False
             try:
                 code = await self._run_once(on_start)
             except OSError as error:  # A lack of memory or file descriptors may be temporary.
@@ -79,7 +81,8 @@ class Child:
                 delay_s = min(max(FIRST_RESTART_DELAY_S, 2 * delay_s), MAX_RESTART_DELAY_S)
             status = _exit_status(code)
             # A reload stops every child, and must not raise an operator's alerts for logged errors.
-            log = _LOG.info if code in (ExitCode.OK, -signal.SIGTERM) else _LOG.error
+            is_clean = code in (ExitCode.OK, -signal.SIGTERM)
+            log = _LOG.info if is_clean and self._is_exit_expected else _LOG.error
             log(f"{self.name} exited", exit=status, uptime_s=uptime_s, restart_in_s=delay_s)
             await asyncio.sleep(delay_s)
 
@@ -94,6 +97,7 @@ class Child:
         process = self.process
         if process is None or process.returncode is not None:
             return
+        self._is_exit_expected = True
         with contextlib.suppress(ProcessLookupError):
             process.terminate()
             try:

@@ -1,5 +1,6 @@
 """A real supervisor with real children: the responder itself, and a fake for the replica."""
 
+import os
 import signal
 import socket
 from collections.abc import Iterator
@@ -125,6 +126,14 @@ def test_a_child_failure_that_a_restart_cannot_fix_stops_the_server(
     assert server.wait() == ends
     assert text in server.output()
     assert not any(alive(pids[role]) for role in ROLES)
+
+
+@pytest.mark.slow
+def test_a_child_that_another_program_stops_is_logged_as_an_error(server: Server) -> None:
+    server.ready()
+    os.kill(server.pids()["responder"], signal.SIGTERM)
+    wait_until(lambda: "responder exited" in server.output(), "the responder's exit")
+    assert "error supervisor: responder exited" in server.output()
 
 
 @pytest.mark.slow
