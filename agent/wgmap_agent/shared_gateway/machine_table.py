@@ -35,6 +35,7 @@ class MachineTable(Rules):
         """Open the sockets. ``close`` leaves the table in place."""
         super().__init__(NAME, MODULES)
         self._initial_state = ""  # declarations that are written with the rules, but not compared
+        self._linked: list[Tenant] = []  # the tenants that may have WireGuard sessions
 
     def fit(self, machine: Machine, tenants: Iterable[Tenant]) -> dict[str, TenantBytes]:
         """Make the nftables table serve exactly these tenants; return removed ones' last counters.
@@ -53,9 +54,9 @@ class MachineTable(Rules):
             for tenant, counted in counters.items()
             for counter in COUNTERS
         }
-        new_tenants = [tenant for tenant in counters if tenant.id not in found]
-        linked = [tenant for tenant in new_tenants if exists(link_of(tenant.slot).name)]
-        self._initial_state = machine_rules.unknown_sessions(linked)
+        self._linked = [tenant for tenant in counters if exists(link_of(tenant.slot).name)]
+        unrecorded = [tenant for tenant in self._linked if tenant.id not in found]
+        self._initial_state = machine_rules.unknown_sessions(unrecorded)
         # An existing counter keeps its value. These values matter if a flush precedes the write.
         for name, value in values.items():
             self._initial_state += f"counter {name} {{ packets 0 bytes {value} }}\n"
@@ -63,7 +64,9 @@ class MachineTable(Rules):
         connected = [route.prefix for route in routes if route.is_connected]
         limits = connections.read_limits(FOR_EXITS, machine.shares.connections)
         self.repair_rules(machine_rules.render(machine, epochs, connected, limits))
-        return self._take_counters(found.keys() - {tenant.id for tenant in counters})
+        removed = found.keys() - {tenant.id for tenant in counters}
+        # A recreated table has lost these counters, and then the earlier reading is the last.
+        return {tenant_id: found[tenant_id] for tenant_id in removed} | self._take_counters(removed)
 
     def read_counters(self) -> dict[str, TenantBytes]:
         """Return each tenant's traffic counters, in bytes of whole IP packets, by tenant ID."""
@@ -94,3 +97,7 @@ class MachineTable(Rules):
 
     def _replace_rules(self, text: str) -> None:
         super()._replace_rules(self._initial_state + text)
+
+    def _recreate(self, text: str) -> None:
+        """Recreate the table, which forgets all sessions, and let their data pass meanwhile."""
+        super()._recreate(text + machine_rules.unknown_sessions(self._linked))

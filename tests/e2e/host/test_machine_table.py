@@ -4,6 +4,7 @@ The first tests check each cell of the table "Machine of a shared gateway" in
 docs/internals/packet-filter.md.
 """
 
+import errno
 import itertools
 import os
 import socket
@@ -13,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from ipaddress import IPv4Address, ip_network
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import DEFAULT, Mock, patch
 
 import pytest
 
@@ -23,6 +24,7 @@ from support.netns import Namespace, Netbed, netbed, taken
 from support.waiting import TIMEOUT_S
 from wgmap.addresses import Endpoint
 from wgmap.checksum import internet_checksum
+from wgmap.net.errors import NetworkError
 from wgmap.net.rawport import build_packet
 from wgmap.protocol import nat_probe
 from wgmap.protocol.shared_gateways import TenantBytes
@@ -497,6 +499,23 @@ def test_sessions_survive_an_nftables_flush_and_the_counters_get_a_new_epoch(sit
     site.send(site.outside, INTERNET, f"{FLOATING}:20000", DATA)
     assert drain(gateway) == [DATA]
     assert site.table.read_counters()["acme"].epoch != before.epoch
+
+
+@pytest.mark.parametrize(("code", "is_recreated"), [(errno.ETIMEDOUT, False), (errno.EINVAL, True)])
+def test_a_failed_run_of_nft_loses_no_session_and_no_counter(
+    site: Site, code: int, is_recreated: bool
+) -> None:
+    gateway = site.listen(site.inside[ACME], 20000)
+    site.send_as(ACME, 20000, INTERNET, RESPONSE)
+    site.send_as(CORE, 51820, INTERNET, DATA)
+    before = site.table.read_counters()
+    runs = NetworkError("nft", code), DEFAULT
+    with patch.object(site.table, "_run_nft", wraps=site.table._run_nft, side_effect=runs):
+        assert site.fit((ACME, BOLT)) == {"core": before.pop("core")}
+    assert site.table.read_counters() == before
+    site.send(site.outside, INTERNET, f"{FLOATING}:20000", DATA, FORGED_DATA)
+    # A new table cannot tell a session's data from forged data, and leaves that to WireGuard.
+    assert drain(gateway) == ([DATA, FORGED_DATA] if is_recreated else [DATA])
 
 
 def test_no_rule_has_an_anonymous_map(site: Site) -> None:

@@ -123,12 +123,17 @@ class Rules(TableOwner):
         for name, definition in _STATIC_MAP.findall(text):
             named_map = f"map inet {self.name} {name}"
             flushes += f"add {named_map} {{ {definition} }}\nflush {named_map}\n"
+        script = f"{flushes}{table} {{\n{text}\n}}\n"
         try:
-            self._run_nft(f"{flushes}{table} {{\n{text}\n}}\n")
-        except NetworkError:
-            # A chain or set of ours may exist with another definition. The agent forwards the
-            # packets of established tunnels until it has restored the elements.
-            self._recreate(text)
+            self._run_nft(script)
+        except NetworkError as error:
+            if error.errno == errno.EINVAL:
+                # A chain or set of ours may exist with another definition. The agent forwards the
+                # packets of established tunnels until it has restored the elements.
+                self._recreate(text)
+            else:
+                # A timeout or a lack of memory is no reason to give up the sets' elements.
+                self._run_nft(script)
 
     def _recreate(self, text: str) -> None:
         table = self._table
