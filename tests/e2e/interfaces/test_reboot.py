@@ -16,7 +16,7 @@ import pytest
 
 from support.netns import Namespace, Netbed, netbed, raised_inotify_limit
 from support.signals import kill_remaining
-from support.waiting import eventually, wait_until
+from support.waiting import TIMEOUT_S, eventually, wait_until
 from wgmap.addresses import Endpoint, control_address
 from wgmap.net.iproute import Network
 from wgmap.wg.interface import Backend, InterfaceConfig, PeerConfig, WireGuardInterface
@@ -132,8 +132,8 @@ async def _all_reached(peers: ControlPeers) -> None:
 async def test_a_rebooted_server_reaches_silent_agents_by_itself(
     backend: Backend, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # Endpoints are saved at this interval.
-    monkeypatch.setattr(control, "FULL_SYNC_INTERVAL_S", 0.5)
+    """The agents connect after the last full sync, so the server saves them only as it stops."""
+    monkeypatch.setattr(control, "LAST_SAVE_S", TIMEOUT_S)  # for a busy machine
     saved = tmp_path / "control-endpoints"
     async with contextlib.AsyncExitStack() as stack:
         stack.enter_context(raised_inotify_limit(AGENTS))
@@ -143,7 +143,7 @@ async def test_a_rebooted_server_reaches_silent_agents_by_itself(
             await machines.start_agents(stack)
             await _all_reached(peers)
             await machines.silence_agents()
-            await eventually(lambda: _lines(saved) >= AGENTS, "all endpoints are saved")
+        await eventually(lambda: _lines(saved) >= AGENTS, "all endpoints are saved")
         machines.reboot()
         async with machines.running(saved) as peers:
             # The agents are silent, so the server must have started these handshakes.

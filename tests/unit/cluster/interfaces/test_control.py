@@ -383,6 +383,15 @@ class TestAfterReboot:
             pass
         assert control.load_endpoints(rig.saved) == {key(1): HOME}
 
+    async def test_a_frozen_interface_does_not_keep_the_server_from_stopping(
+        self, rig: Rig, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setattr(control, "LAST_SAVE_S", 0.01)
+        async with rig.running(1):
+            rig.seen(1)
+            monkeypatch.setattr(rig.device, "dump", asyncio.Event().wait)
+        assert control.load_endpoints(rig.saved) == {}
+
     async def test_a_restarted_daemon_initiates_no_handshakes(self, rig: Rig) -> None:
         async with rig.running(1):
             pass
