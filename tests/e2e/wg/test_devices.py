@@ -14,6 +14,7 @@ import pytest_asyncio
 
 from support.netns import Namespace, Netbed, netbed
 from wgmap.addresses import Endpoint
+from wgmap.wg import kernel
 from wgmap.wg.interface import (
     Backend,
     InterfaceConfig,
@@ -230,6 +231,20 @@ async def test_one_configuration_can_add_many_peers(pair: Pair) -> None:
         InterfaceConfig(peers=tuple(PeerConfig(key, remove=True) for key in wanted))
     )
     assert (await pair.left.device.read()).peers == {}
+
+
+async def test_a_cancelled_dump_does_not_block_the_next(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(kernel, "MAX_INLINE_MESSAGES", 0)  # A dump pauses after its first part.
+    device = pair.left.device
+    keys = {PublicKey(number.to_bytes(32, "big")) for number in range(1, 1201)}
+    await device.configure(InterfaceConfig(peers=tuple(map(PeerConfig, keys))))
+    dumping = asyncio.create_task(device.dump())
+    await asyncio.sleep(0)
+    dumping.cancel()
+    await asyncio.wait([dumping])
+    assert (await device.read()).peers.keys() == keys
 
 
 async def test_opening_again_adopts_the_interface_as_it_is(pair: Pair) -> None:
