@@ -501,15 +501,18 @@ def test_sessions_survive_an_nftables_flush_and_the_counters_get_a_new_epoch(sit
     assert site.table.read_counters()["acme"].epoch != before.epoch
 
 
-@pytest.mark.parametrize(("code", "is_recreated"), [(errno.ETIMEDOUT, False), (errno.EINVAL, True)])
+@pytest.mark.parametrize(
+    ("codes", "is_recreated"),
+    [([errno.ETIMEDOUT], False), ([errno.EINVAL], False), ([errno.EINVAL] * 2, True)],
+)
 def test_a_failed_run_of_nft_loses_no_session_and_no_counter(
-    site: Site, code: int, is_recreated: bool
+    site: Site, codes: list[int], is_recreated: bool
 ) -> None:
     gateway = site.listen(site.inside[ACME], 20000)
     site.send_as(ACME, 20000, INTERNET, RESPONSE)
     site.send_as(CORE, 51820, INTERNET, DATA)
     before = site.table.read_counters()
-    runs = NetworkError("nft", code), DEFAULT
+    runs = *(NetworkError("nft", code) for code in codes), DEFAULT
     with patch.object(site.table, "_run_nft", wraps=site.table._run_nft, side_effect=runs):
         assert site.fit((ACME, BOLT)) == {"core": before.pop("core")}
     assert site.table.read_counters() == before

@@ -8,6 +8,7 @@ import errno
 import re
 import subprocess
 from collections.abc import Iterable
+from contextlib import suppress
 from functools import partial
 
 from wgmap.net.errors import NetworkError, suppress_errno
@@ -124,16 +125,18 @@ class Rules(TableOwner):
             named_map = f"map inet {self.name} {name}"
             flushes += f"add {named_map} {{ {definition} }}\nflush {named_map}\n"
         script = f"{flushes}{table} {{\n{text}\n}}\n"
+        # One failure may be a timeout or a lack of memory, and must not cost the sets' elements.
+        with suppress(NetworkError):
+            self._run_nft(script)
+            return
         try:
             self._run_nft(script)
         except NetworkError as error:
-            if error.errno == errno.EINVAL:
-                # A chain or set of ours may exist with another definition. The agent forwards the
-                # packets of established tunnels until it has restored the elements.
-                self._recreate(text)
-            else:
-                # A timeout or a lack of memory is no reason to give up the sets' elements.
-                self._run_nft(script)
+            if error.errno != errno.EINVAL:
+                raise
+            # A chain or set of ours may exist with another definition. The agent forwards the
+            # packets of established tunnels until it has restored the elements.
+            self._recreate(text)
 
     def _recreate(self, text: str) -> None:
         table = self._table
