@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from msgspec import structs
 
 from support.fakes.interface import MemoryInterface
-from support.waiting import eventually
+from support.waiting import TIMEOUT_S, eventually
 from wgmap import clock
 from wgmap.addresses import Endpoint, control_address, host_prefix, relay_address
 from wgmap.wg.interface import InterfaceConfig, PeerConfig, WireGuardError
@@ -381,6 +381,15 @@ class TestAfterReboot:
         rig.saved.write_text(f"{key(1)} {HOME}\n{key(9)} {HOME}\n")  # that one was revoked since
         async with Rig(rig.saved.parent).running(1):
             pass
+        assert control.load_endpoints(rig.saved) == {key(1): HOME}
+
+    async def test_a_stop_saves_the_endpoints_that_no_full_sync_has_seen(
+        self, rig: Rig, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setattr(control, "LAST_SAVE_S", TIMEOUT_S)  # for a busy machine
+        async with rig.running(1):
+            rig.seen(1)
+            assert not rig.saved.exists()
         assert control.load_endpoints(rig.saved) == {key(1): HOME}
 
     async def test_a_frozen_interface_does_not_keep_the_server_from_stopping(
