@@ -529,8 +529,12 @@ def test_no_rule_has_an_anonymous_map(site: Site) -> None:
 
 
 @pytest.mark.drill
-def test_a_tenant_loses_no_packet_while_another_is_added_and_removed() -> None:
+def test_a_tenant_loses_no_packet_while_another_is_added_and_removed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Packets and rewrites race only on two CPUs, and the fixture ``site`` allows only one."""
+    # The test makes one handshake, and an emulated machine needs longer than a session lasts.
+    monkeypatch.setattr(machine_rules, "SESSION_S", 3600)
     unlimited = Shares(megabits_per_s=10_000, packets_per_s=1_000_000)
     with netbed("mt") as bed, ExitStack() as stack, ThreadPoolExecutor(1) as pool:
         site = Site(bed, stack)
