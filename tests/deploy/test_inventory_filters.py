@@ -1,7 +1,6 @@
 """The Ansible filters that derive machines' addresses, and choose each machine's package."""
 
 import re
-import runpy
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +10,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding
 
 import wgmap
+from scripts.package import debian_version
 from support.ansible_plugins import COLLECTION, load
 from wgmap_cluster.listeners import self_signed
 
@@ -100,10 +100,10 @@ def test_listen_port_is_zero_for_a_unix_socket_or_a_disabled_listener(
 
 
 def test_the_roles_and_the_build_script_derive_the_same_package_version() -> None:
-    built = runpy.run_path(str(COLLECTION.parents[1] / "scripts/package.py"))["debian_version"]
     system = {"ID": "ubuntu", "VERSION_ID": "24.04"}
     for release in ("0.3.0", "1.0a1", "1.0b2", "1.0rc1", "1.0.dev3", "1.0rc1.dev3", "1.0.post1"):
-        assert PACKAGES.package_version(release, "ubuntu24.04") == built(release, system)
+        built = debian_version(release, system)
+        assert PACKAGES.package_version(release, "ubuntu24.04") == built
 
 
 def test_the_collection_has_and_installs_the_release_of_this_checkout() -> None:

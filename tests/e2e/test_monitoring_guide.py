@@ -1,11 +1,11 @@
 """A real Prometheus watches a new server, with the file that docs/operate/monitoring.md shows."""
 
 import re
-import runpy
 from pathlib import Path
 
 import pytest
 
+from scripts.package import PACKAGES, PackageTree
 from support.documents import pages
 from support.documents.shell import shell
 from support.netns import netbed
@@ -18,9 +18,8 @@ API = "http://127.0.0.1:9090/api/v1"
 
 
 def test_the_packages_alert_fires_without_a_server_and_resolves_after_init(tmp_path: Path) -> None:
-    script = runpy.run_path(str(pages.ROOT / "scripts/package.py"))
-    [package] = (each for each in script["PACKAGES"] if each.name == "wgmap-server")
-    script["PackageTree"](package, tmp_path).add_files()
+    [package] = (each for each in PACKAGES if each.name == "wgmap-server")
+    PackageTree(package, tmp_path).add_files()
     guide = pages.read("operate/monitoring")
     for path in re.findall(r"/(usr/share/[\w/.-]+)", guide):
         assert (tmp_path / path).is_file()

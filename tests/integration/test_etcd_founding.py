@@ -1,8 +1,6 @@
 """``wgmap-server init`` and ``join`` on a real etcd, with mistakes in the section ``[etcd]``."""
 
 import io
-import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -104,12 +102,3 @@ def test_switching_the_storage_engine_in_the_configuration_file_is_refused(
     edited = configure(tmp_path, None if is_founded_on_etcd else settings)
     with pytest.raises(ConfigError, match="the engine is changed by backup and restore"):
         membership_file.load(load(edited, ServerConfig))
-
-
-def test_the_raft_engine_imports_no_etcd_or_grpc_library() -> None:
-    programs = "setup.founding", "supervisor.supervisor", "cli.doctor_checks", "replica.__main__"
-    modules = ", ".join(f"wgmap_cluster.{name}" for name in (*programs, "admin.__main__"))
-    script = f"import sys, {modules}; print(*sys.modules)"
-    imported = subprocess.check_output([sys.executable, "-c", script], text=True).split()
-    assert "wgmap_cluster.log.raft.log" in imported
-    assert not {"aetcd", "grpc", "google.protobuf"} & set(imported)

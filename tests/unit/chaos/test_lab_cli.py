@@ -96,7 +96,6 @@ def test_common_options_come_before_or_after_the_command(
     assert json.loads(capsys.readouterr().out) == {}
 
 
-@pytest.mark.slow
 def test_matplotlib_is_imported_only_to_draw() -> None:
     code = "import sys, wgmap_chaos.main, wgmap_chaos.demo.steps; print(*sys.modules)"
     assert "matplotlib" not in subprocess.check_output([sys.executable, "-c", code], text=True)

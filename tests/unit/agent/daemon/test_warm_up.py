@@ -3,8 +3,6 @@
 import subprocess
 import sys
 
-import pytest
-
 # The start ends at the missing configuration. A new interpreter has no modules of other tests.
 START_AND_DECODE = """
 import asyncio, contextlib, pathlib, sys
@@ -21,7 +19,6 @@ print(*set(sys.modules) - loaded)
 """
 
 
-@pytest.mark.slow
 def test_decoding_the_first_dns_answer_imports_no_module() -> None:
     imported = subprocess.check_output([sys.executable, "-c", START_AND_DECODE], text=True)
     assert imported.split() == []

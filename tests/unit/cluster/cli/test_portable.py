@@ -3,8 +3,6 @@
 import subprocess
 import sys
 
-import pytest
-
 # The commands import some modules only when they run, so this imports them all.
 PROGRAM = """
 import importlib, os, pkgutil, socket, sys, time
@@ -25,7 +23,6 @@ def loads(*more_modules: str) -> bool:
     return subprocess.run(command, check=False).returncode == 0
 
 
-@pytest.mark.slow
 def test_no_command_needs_linux_to_load() -> None:
     assert loads()
     assert not loads("wgmap.net.iproute")

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from support.builders.admin_cluster import WGMAP
+from support.lanes import slow
 from wgmap.cli.program import SHELLS
 
 # Each script prints the shell's completions for a line. zsh completes only on a terminal.
@@ -30,8 +31,8 @@ def output(*argv: str | Path, cwd: Path) -> str:
     return done.stdout
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("shell", SHELLS)
+# One shell is quick, because a new command or option can make a prefix ambiguous.
+@pytest.mark.parametrize("shell", ["bash", *slow(*(name for name in SHELLS if name != "bash"))])
 @pytest.mark.parametrize(
     ("line", "expected"),
     [
@@ -50,7 +51,6 @@ def test_tab_completion_works_in_each_shell(
     assert output(shell, "-c", commands, cwd=tmp_path).split() == [expected]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("program", "expected"),
     [
