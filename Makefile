@@ -1,4 +1,4 @@
-.PHONY: help demo lab-down ansible setup check format test test-all test-long chaos bench figures docs packages clean
+.PHONY: help demo lab-down ansible setup check format quick test test-all test-long chaos bench figures docs packages clean
 
 # Programs start twice as fast from bytecode. It must lie next to the sources, because sudo and a
 # tenant's sandbox pass no variable on.
@@ -10,7 +10,7 @@ ifeq ($(shell id -u),0)
 SHELL = scripts/as-root
 .SHELLFLAGS = bash -c
 endif
-PARALLEL = -n 3 --dist loadscope --no-loadscope-reorder --durations=20
+PYTEST = .venv/bin/pytest -n auto --repeat-failed --durations=20 --junitxml=build/tests.xml
 
 help: ## List the targets; start with demo or test
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "%-12s%s\n", $$1, $$2 }' Makefile
@@ -32,11 +32,13 @@ format: setup ## Format the code, apply lint fixes and regenerate the reference 
 	.venv/bin/ruff check --fix .
 	.venv/bin/ruff format .
 	.venv/bin/python scripts/reference.py
-test: $(if $(T),setup,check) ## Run the checks and the quick tests (4 to 9 min); T=PATH runs all tests of a file
-	.venv/bin/pytest $(or $(T),$(PARALLEL) -m "not slow and not drill" --junitxml=build/quick.xml)
-test-all: test docs ## Run everything that CI runs (25 to 55 min)
+quick: check ## Run the checks, and the tests that are nearest to your changes (1 min); BASE=COMMIT
+	@.venv/bin/python scripts/quick.py $(BASE)
+test: $(if $(T),setup,check) ## Run the checks and the quick tests (3 to 6 min); T=PATH runs all tests of a file
+	$(if $(T),.venv/bin/pytest $(T),$(PYTEST) -m "not slow and not drill") $(ARGS)
+test-all: check docs ## Run everything that CI runs (20 to 40 min); SHARD=1/3 runs a third of the tests
 	@scripts/setup.sh browser firewalls resolved rollout
-	.venv/bin/pytest $(PARALLEL) -m "slow and not drill" --junitxml=build/slow.xml
+	$(PYTEST) -m "not drill" $(SHARD:%=--shard=%) $(ARGS)
 test-long: setup ## Run a suite that is too long for CI; without SUITE=NAME, list the suites
 	@scripts/test-long.sh $(SUITE) $(ARGS)
 chaos: setup ## Kill, freeze and cut off servers under load (5 min): SCENARIO, ENGINE, SEED, ROUNDS, MINUTES, SERVERS, AGENTS

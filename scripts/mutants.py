@@ -3,7 +3,7 @@
 ::
 
     mutants.py log [WORDS]      mutants of the replicated log, against its tests and simulation
-    mutants.py tests [WORDS]    mutants of the whole product, against the tests of `make test`
+    mutants.py tests [WORDS]    mutants of the whole product, against the tests that CI runs
     mutants.py chaos [WORDS]    mutants of the whole product, against the chaos harness's checkers
 
 ``scripts/mutants`` defines each mutant and the check that must catch it. WORDS select mutants by
@@ -135,9 +135,9 @@ def _find_log_failure(mutant: Mutant) -> str | None:
 
 
 def run_tests(mutant: Mutant) -> str | None:
-    """Run the mutant's quick tests, and return the first that fails, or None."""
+    """Run those of the mutant's tests that CI runs, and return the first that fails, or None."""
     with mutated(mutant) as (_, env):
-        options = ("-x", "-m", "not slow and not drill", "--hypothesis-profile=verdict")
+        options = ("-x", "-m", "not drill", "--hypothesis-profile=verdict")
         argv = (PYTHON, "-m", "pytest", *options, mutant.test)
         process = execute(*argv, env=env, timeout_s=TEST_TIMEOUT_S)
     failed = re.search(r"^(?:FAILED|ERROR) (\S+)", process.stdout, re.MULTILINE)

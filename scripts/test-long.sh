@@ -64,12 +64,13 @@ shift
 case $suite in
 drills)
     scripts/setup.sh browser firewalls rollout
-    pytest_verbosely -m drill "$@"
+    # CI gives each property test the same inputs in every run. Here they all draw new ones.
+    pytest_verbosely -m "drill or hypothesis" --hypothesis-profile=drills "$@"
     ;;
 guarantees)
     WGMAP_LONG=1 pytest_verbosely tests/e2e/guarantees tests/e2e/interfaces/test_reboot.py \
         tests/e2e/interfaces/test_clock_back.py tests/e2e/test_agent_status.py \
-        tests/e2e/test_documents.py tests/e2e/test_log_chaos.py tests/e2e/test_silence.py \
+        tests/e2e/documents tests/e2e/test_log_chaos.py tests/e2e/test_silence.py \
         tests/integration/test_keeping_alive.py
     ;;
 first-contact)
@@ -85,7 +86,8 @@ simulation)
     PYTHONPATH=tests .venv/bin/python -m support.sim.scenario "$@"
     ;;
 handshakes)
-    WGMAP_SIM_EXAMPLES=${1:-1000} .venv/bin/pytest --timeout=0 tests/sim/agent/test_random.py
+    WGMAP_SIM_EXAMPLES=${1:-1000} .venv/bin/pytest --timeout=0 --hypothesis-profile=drills \
+        tests/sim/agent/test_random.py
     WGMAP_LONG=1 .venv/bin/pytest --timeout=0 tests/sim/agent/test_agreement_model.py
     ;;
 fuzz)

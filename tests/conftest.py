@@ -1,34 +1,45 @@
-"""Settings for all tests: containment, scheduling, priorities and failure reports."""
+"""Settings for all tests: containment, forked starts, and what a failure's report shows."""
 
-import fcntl
 import gc
 import logging
 import os
 import signal
 from collections import Counter
 from collections.abc import Generator, Iterator
-from contextlib import suppress
-from functools import cache
-from pathlib import Path
-from tempfile import gettempdir
-from typing import Any
+from contextlib import ExitStack
 
 import pytest
 from hypothesis import HealthCheck, Phase, settings
 
 from support import contained, diagnostics, lanes
+from support.fork_server import ForkServer
 from wgmap.daemon import collector
 from wgmap.net.nftables import text_rules
 from wgmap_chaos.lab.waiting import time_scale
 from wgmap_cluster.runtime import rate_limit
 
-OBJECTS_PER_COLLECTION = 20_000  # Simulations make many objects; the interpreter's default is 700.
+pytest_plugins = ["support.failures", "support.scheduling"]
 
-# A busy machine must not fail a test.
-settings.register_profile("wgmap", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+OBJECTS_PER_COLLECTION = 20_000  # Simulations make many objects; the interpreter's default is 700.
+NEEDS_ROOT = "needs root for network namespaces"
+# With these variables, tests use a lab, booted machines or mirrors outside the run's namespaces.
+OUTSIDE = {"WGMAP_GUEST", "WGMAP_LAB", "WGMAP_RELEASE", "WGMAP_ROLLOUT"}
+_FORK_SERVER = pytest.StashKey[ForkServer]()
+
+# Neither a busy machine nor a newly drawn input must fail an unrelated commit.
+settings.register_profile(
+    "wgmap", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=True
+)
 settings.load_profile("wgmap")
+settings.register_profile("drills", settings.default, derandomize=False)
 # For scripts/mutants.py, which needs only a verdict. Shrinking an example can take five minutes.
 settings.register_profile("verdict", settings.default, phases=[Phase.explicit, Phase.generate])
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--real-starts", action="store_true", help="start programs without the fork server"
+    )
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -36,9 +47,6 @@ def pytest_configure(config: pytest.Config) -> None:
     if contained.is_allowed() and not _is_worker(config) and not OUTSIDE & os.environ.keys():
         contained.contain()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    if not _is_worker(config):
-        with suppress(PermissionError):  # An earlier run as root owns the file.
-            FAILURES.unlink(missing_ok=True)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -83,69 +91,13 @@ def _scale_nft_timeout() -> Iterator[None]:
         yield
 
 
-FAILURES = Path(__file__).parent.parent / "build/failures.txt"
-NEEDS_ROOT = "needs root for network namespaces"
-
-# With these variables, tests use a lab, booted machines or mirrors outside the run's namespaces.
-OUTSIDE = {"WGMAP_GUEST", "WGMAP_LAB", "WGMAP_RELEASE", "WGMAP_ROLLOUT"}
-
-# Tests run in three processes. Real-time tests form two groups, each of which runs serially: one
-# group shares a lab, and the other creates its own hosts. All other tests have a lower priority.
-# These modules have their own hosts, and so fit either group. They are chosen so that both groups
-# take about equally long.
-_WITH_OWN_HOSTS = (
-    *("agent/", "test_chaos", "test_device_rules", "test_documents"),
-    *("test_firewalls", "test_gateway", "test_log", "test_packet_filter"),
-    *("test_lab.py", "test_lab_group", "test_lab_nat", "test_lab_settle", "test_lab_underlay"),
-    *("test_fault_tools", "test_flows", "test_stolen_server", "test_tenants"),
-)
-_GROUPS = {  # The first matching prefix wins.
-    **dict.fromkeys((f"tests/e2e/{name}/" for name in ("interfaces", "net", "wg")), ""),
-    "tests/e2e/host/test_pair_filter": "",  # Like those, it starts no daemon and times nothing.
-    **dict.fromkeys((f"tests/e2e/{name}" for name in _WITH_OWN_HOSTS), "hosts"),
-    **dict.fromkeys(("tests/e2e/", "tests/integration/test_overload"), "lab"),
-}
-NICE = 5
-
-
-def _real_time_group(nodeid: str) -> str:
-    return next((group for prefix, group in _GROUPS.items() if nodeid.startswith(prefix)), "")
-
-
 def _is_worker(config: pytest.Config) -> bool:
     return hasattr(config, "workerinput")
 
 
-@pytest.hookimpl(optionalhook=True)
-def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
-    """Schedule each real-time group, and each other file, as one unit of work."""
-    from xdist.scheduler import LoadScopeScheduling  # noqa: PLC0415  # absent where it is not used
-
-    class Scheduling(LoadScopeScheduling):  # type: ignore[misc]  # it has no types
-        def _split_scope(self, nodeid: str) -> str:
-            return _real_time_group(nodeid) or nodeid.split("::", maxsplit=1)[0]
-
-    return Scheduling(config, log)
-
-
-def _modules_using(fixture: str, items: list[pytest.Item]) -> set[Path]:
-    return {item.path for item in items if fixture in getattr(item, "fixturenames", ())}
-
-
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Run the long real-time groups first; skip namespace tests if we lack the privilege."""
+    """Give each case its lane, and skip namespace tests if we lack the privilege."""
     lanes.split_products(items)  # pytest applies the option -m after this hook.
-    # The modules that use the shared lab run one after another, so that it can end after them.
-    sharing = _modules_using("shared_lab", items)
-    damaging = _modules_using("disposable_lab", items)
-    items.sort(
-        key=lambda item: (
-            not _real_time_group(item.nodeid),
-            item.path not in sharing,
-            not item.get_closest_marker("one_server"),
-            item.path in damaging,
-        )
-    )
     if contained.is_allowed():
         return
     skip = pytest.mark.skip(reason=NEEDS_ROOT)
@@ -154,39 +106,20 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(skip)
 
 
-@pytest.hookimpl(wrapper=True, tryfirst=True)
+@pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
-    """Serialise a real-time test with its group in other pytest runs on this machine.
-
-    The lock is taken before the test's timeout starts.
-    """
-    group = _real_time_group(item.nodeid)
-    if not group:
-        return (yield)
-    with Path(gettempdir(), f"wgmap-tests-{os.getuid()}-{group}").open("w") as turn:
-        fcntl.lockf(turn, fcntl.LOCK_EX)  # Unlike flock(2), children do not inherit this lock.
-        return (yield)
-
-
-def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Lower the priority of a worker that runs no real-time test."""
+    """Fork the programs of a real-time test and of its fixtures, unless it needs real starts."""
     diagnostics.forget()
-    if _is_worker(item.config):
-        _set_priority(0 if _real_time_group(item.nodeid) else NICE)
-
-
-@cache
-def _set_priority(nice: int) -> None:
-    """Set the scheduling priority of this process and of its children.
-
-    With autogroups the kernel shares the CPUs among sessions (sched(7)). Each server of a lab is a
-    session, and would otherwise get as much CPU time as all tests together.
-    """
-    if os.getsid(0) != os.getpid():
-        os.setsid()
-    os.nice(nice)
-    with suppress(OSError):
-        Path("/proc/self/autogroup").write_text(str(nice))
+    config = item.config
+    needs_real_starts = config.getoption("real_starts") or item.get_closest_marker("real_starts")
+    if needs_real_starts or not lanes.is_real_time(item.nodeid):
+        return (yield)
+    if _FORK_SERVER not in config.stash:
+        stack = ExitStack()
+        config.stash[_FORK_SERVER] = stack.enter_context(ForkServer.running())
+        config.add_cleanup(stack.close)
+    with config.stash[_FORK_SERVER].intercepting():
+        return (yield)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -216,15 +149,6 @@ def _drop_entries_without_line(error: BaseException | None) -> None:
                 entry.tb_next = entry.tb_next.tb_next
             entry = entry.tb_next
         error = error.__cause__ or error.__context__
-
-
-def pytest_runtest_logreport(report: pytest.TestReport) -> None:
-    """Append a failure to build/failures.txt at once, because a long run may be cut short."""
-    if report.failed and "PYTEST_XDIST_WORKER" not in os.environ:
-        FAILURES.parent.mkdir(exist_ok=True)
-        with suppress(PermissionError), FAILURES.open("a") as file:
-            output = "".join(f"\n--- {name}\n{text}" for name, text in report.sections)
-            file.write(f"==== {report.nodeid} ({report.when})\n{report.longreprtext}{output}\n\n")
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)

@@ -11,15 +11,18 @@ permissions:
 
 jobs:
   test:
+    name: ${{ matrix.name }}
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     strategy:
       fail-fast: false
       matrix:
         include:
-          - {python: "3.11", image: "debian:12", command: .ci/run}
-          - {python: "3.12", image: "ubuntu:24.04", command: make test}
-          - {python: "3.13", image: "debian:13", command: make test}
+          - {name: python-3.11-part-1, image: "debian:12", command: SHARD=1/3 .ci/run}
+          - {name: python-3.11-part-2, image: "debian:12", command: SHARD=2/3 .ci/run}
+          - {name: python-3.11-part-3, image: "debian:12", command: SHARD=3/3 .ci/run}
+          - {name: python-3.12, image: "ubuntu:24.04", command: make test}
+          - {name: python-3.13, image: "debian:13", command: make test}
     container:
       image: ${{ matrix.image }}
       options: --privileged --init # The tests create network namespaces and TUN devices.
@@ -32,9 +35,9 @@ jobs:
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: ${{ matrix.command }}
       - uses: actions/upload-artifact@v4
-        if: failure()
+        if: always() # A green run has the report of a flaky test.
         with:
-          name: test-reports-${{ matrix.python }}
+          name: test-reports-${{ matrix.name }}
           path: |
             build/*.xml
             build/failures.txt

@@ -4,13 +4,14 @@ The packages here are empty. tests/release installs the real ones on each distri
 """
 
 import os
-import runpy
 import shutil
 import subprocess
 from itertools import pairwise
 from pathlib import Path
 
 import pytest
+
+from scripts.package import debian_version
 
 pytestmark = pytest.mark.skipif(not shutil.which("apt-get"), reason="this machine has no apt")
 
@@ -82,6 +83,7 @@ def test_apt_refuses_a_tampered_repository_index(
     assert error in offered(repository, key, tmp_path / "after")
 
 
+@pytest.mark.slow
 def test_the_generated_signing_key_is_reused_until_another_key_is_given(
     repository: Path, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
@@ -110,7 +112,6 @@ def test_an_unknown_signing_key_is_an_error_and_leaves_the_repository_intact(
 
 
 def test_versions_sort_by_release_and_then_by_distribution() -> None:
-    debian_version = runpy.run_path(str(SCRIPTS / "package.py"))["debian_version"]
     releases = ("0.2.0.dev1", "0.2.0a1", "0.2.0rc1", "0.2.0", "0.2.0.post1", "0.2.1", "0.10.0")
     versions = [
         debian_version(release, {"ID": "debian", "VERSION_ID": number})

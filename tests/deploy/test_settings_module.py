@@ -58,6 +58,7 @@ def test_only_values_of_the_last_deployment_are_replaced_without_a_conflict(
     assert (found.get(KEY), conflicts) == (merged, [KEY] if is_conflict else [])
 
 
+@pytest.mark.slow
 @given(st.text())
 @example('"\n[underlay]\nlocal_networks = ["0.0.0.0/0"] #')
 @example("a.b \\ ''' \x00 \x7f \u2028 \U0001f600")

@@ -29,7 +29,7 @@ from wgmap_agent.host.store import STATE
 from wgmap_chaos.lab.inventory import AgentEntry
 from wgmap_chaos.workloads.nat_paths import wait_for_path
 
-pytestmark = pytest.mark.netns
+pytestmark = [pytest.mark.netns, pytest.mark.guarantee]
 ARRIVED = Outcome.ARRIVED
 PROHIBITED = Outcome.PROHIBITED
 # The two kinds of NAT leave "far" and "web" no path but the relay.

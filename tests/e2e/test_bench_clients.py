@@ -13,7 +13,7 @@ from bench.support.clients.fleet import Fleet
 from bench.support.clients.members import Member
 from wgmap_chaos.lab.waiting import Deadline
 
-pytestmark = [pytest.mark.netns, pytest.mark.drill]
+pytestmark = [pytest.mark.netns, pytest.mark.drill, pytest.mark.real_starts]
 
 MEMBERS = [Member(number) for number in range(6)]
 

@@ -56,6 +56,7 @@ def burst(lab: Lab, source: AgentEntry, target: AgentEntry, count: int, family: 
         wait_until(all_came, describe)
 
 
+@pytest.mark.guarantee
 @pytest.mark.parametrize(("delay_ms", "family"), [(0, 0), (20, 1), *drill((0, 1), (20, 0))])
 def test_a_hundred_packets_at_once_all_arrive(lab: Lab, delay_ms: int, family: int) -> None:
     source, target = lab.file.agents[:2]
@@ -91,6 +92,7 @@ def is_at_rest(agent: AgentEntry) -> bool:
     return not (is_reading or second["now.lookups_pending"])
 
 
+@pytest.mark.guarantee
 async def test_an_address_scan_disturbs_neither_flows_nor_other_agents_first_contacts(
     lab: Lab,
 ) -> None:

@@ -76,6 +76,7 @@ def counter(lab: Lab, agent: AgentEntry, name: str) -> int:
     return value
 
 
+@pytest.mark.guarantee
 @pytest.mark.parametrize(("delay_ms", "both"), [(20, True), *drill((0, False), (20, False))])
 def test_rebooted_agents_reach_cached_peers_while_all_servers_are_down(
     own_lab: Lab, delay_ms: int, both: bool

@@ -14,7 +14,7 @@ from wgmap_chaos.run.runner import Runner
 from wgmap_chaos.run.scenario import FaultsSection, Scenario
 from wgmap_chaos.workloads.flow import Flow
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow]
+pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.guarantee, pytest.mark.real_starts]
 ROUNDS = (
     "kill the leader + both ends move",
     "the power goes",

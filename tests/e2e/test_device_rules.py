@@ -131,6 +131,7 @@ def assert_cut(ends: Connection) -> None:
     assert select.select(ends, [], [], SILENCE_S)[0] == []
 
 
+@pytest.mark.guarantee
 @pytest.mark.parametrize("delay_ms", [0, 20])
 def test_first_packets_of_devices_arrive_under_a_policy(site: Site, delay_ms: int) -> None:
     family = int(delay_ms > 0)  # so that each case meets pairs that are unknown
@@ -149,6 +150,7 @@ def test_first_packets_of_devices_arrive_under_a_policy(site: Site, delay_ms: in
     assert site.status()["pairs"] == pairs + len(cases)
 
 
+@pytest.mark.guarantee
 @pytest.mark.parametrize("delay_ms", [0, 20])
 def test_only_packets_that_a_rule_allows_arrive(site: Site, delay_ms: int) -> None:
     phone = site.phone
@@ -183,6 +185,7 @@ def close_tunnel(site: Site) -> None:
         site.lab.run(agent.netns, program("wgmap-agent"), *forget)
 
 
+@pytest.mark.guarantee
 @pytest.mark.parametrize("first", [0, 1], ids=["client", "server"])
 def test_either_end_of_a_connection_can_send_first_after_the_tunnel_was_closed(
     site: Site, first: int
@@ -193,6 +196,7 @@ def test_either_end_of_a_connection_can_send_first_after_the_tunnel_was_closed(
             assert_flows(ends[first], ends[1 - first])
 
 
+@pytest.mark.guarantee
 def test_a_grant_withdrawn_after_the_tunnel_was_closed_lets_no_traffic_through(site: Site) -> None:
     with connection(site.phone, site.server, 80) as ends:
         close_tunnel(site)
@@ -206,6 +210,7 @@ def test_a_grant_withdrawn_after_the_tunnel_was_closed_lets_no_traffic_through(s
             site.apply(WEB + OTHER_RULES)
 
 
+@pytest.mark.guarantee
 @pytest.mark.parametrize("family", [0, 1])
 def test_an_exit_forwards_only_traffic_that_a_rule_allows(site: Site, family: int) -> None:
     assert outcome(site.phone, site.internet, "tcp/443", family) is ARRIVED
@@ -228,6 +233,7 @@ def resolve(
     return [str(record) for records in reply.answer for record in records]
 
 
+@pytest.mark.guarantee
 @pytest.mark.parametrize("ask", [dns.query.udp, dns.query.tcp])
 @pytest.mark.parametrize("family", [0, 1])
 def test_a_device_resolves_only_peers_with_which_the_policy_allows_traffic(

@@ -111,6 +111,7 @@ async def test_one_server_and_two_members_of_etcd_are_enough(tmp_path: Path) -> 
         await eventually(has_no_tunnel, "the tunnel to the revoked peer ends")
 
 
+@pytest.mark.guarantee
 @pytest.mark.drill
 async def test_the_engine_changes_without_touching_a_host_or_losing_a_packet(
     tmp_path: Path,

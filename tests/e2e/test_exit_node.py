@@ -247,6 +247,7 @@ def test_the_commands_choose_show_and_leave_an_exit(running_site: Site) -> None:
     assert trace["steps"][-1]["detail"] == "router forwards IPv4"
 
 
+@pytest.mark.guarantee
 @pytest.mark.parametrize("delay_ms", [0, 20])
 def test_both_families_leave_by_the_exit_and_by_no_other_path(site: Site, delay_ms: int) -> None:
     before = site.leaks()
@@ -273,6 +274,7 @@ def _interface_to(host: Namespace, address: str) -> str:
     return str(json.loads(host.ip("-json", "route", "get", address))[0]["dev"])
 
 
+@pytest.mark.guarantee
 def test_an_exit_forwards_only_to_the_internet(site: Site) -> None:
     """The client is hostile, and makes its WireGuard carry everything."""
     data = site.agent.data_interface
@@ -291,6 +293,7 @@ def test_an_exit_forwards_only_to_the_internet(site: Site) -> None:
         site.client.ip("rule", "del", *metadata_rule)
 
 
+@pytest.mark.guarantee
 @pytest.mark.parametrize("address", WEB)
 def test_an_exit_forwards_no_protocol_without_ports(site: Site, address: str) -> None:
     """The client would get all packets of that protocol from that address, also the exit's own."""
@@ -313,6 +316,7 @@ def test_an_exit_forwards_no_protocol_without_ports(site: Site, address: str) ->
             assert arrives()
 
 
+@pytest.mark.guarantee
 def test_neither_the_internet_nor_the_exit_can_open_a_connection_to_the_client(site: Site) -> None:
     target = site.client, str(site.agent.eids[0])
     site.internet.ip("route", "replace", target[1], "via", ROUTER_UPLINK[0], "src", WEB[0])
@@ -329,6 +333,7 @@ def test_neither_the_internet_nor_the_exit_can_open_a_connection_to_the_client(s
     assert {*inside} == {f"{ROUTER[0]}/32", f"{ROUTER[1]}/128", OFFICE}
 
 
+@pytest.mark.guarantee
 def test_a_client_gets_only_its_quota_of_nat_ports_for_one_destination(site: Site) -> None:
     ports = itertools.cycle(range(1, 1 << 16))
     refused = f"from {site.agent.eids[0]} to 198.51.100.99 are dropped, because their sender"
@@ -346,6 +351,7 @@ def test_a_client_gets_only_its_quota_of_nat_ports_for_one_destination(site: Sit
     assert source_seen(site.client, site.internet, WEB[0]) == ROUTER_UPLINK[0]
 
 
+@pytest.mark.guarantee
 def test_flows_that_begin_during_a_flush_are_masqueraded(site: Site) -> None:
     """The kernel decides that at a flow's first packet, so no repair could make up for it."""
     source_seen(site.client, site.internet, WEB[0])
@@ -363,6 +369,7 @@ def test_a_lan_without_a_route_back_is_masqueraded(site: Site) -> None:
     assert source_seen(site.client, site.office, PRINTER) == "10.66.50.1"
 
 
+@pytest.mark.guarantee
 def test_a_lan_enters_the_overlay_only_from_its_offered_network(site: Site) -> None:
     """The client would refuse the other source too, so the router's note is the evidence."""
     foreign = "192.168.77.2"
@@ -381,6 +388,7 @@ def test_a_lan_enters_the_overlay_only_from_its_offered_network(site: Site) -> N
         site.office.ip("route", "del", target)
 
 
+@pytest.mark.guarantee
 def test_a_lan_reaches_no_map_server_as_its_router(site: Site) -> None:
     """An operator's own rule masquerades everything, as on most routers."""
     config = load(site.router_config)
@@ -442,6 +450,7 @@ def test_an_exit_and_its_client_report_the_exits_missing_ipv6_default_route(site
     site.choose("off")
 
 
+@pytest.mark.guarantee
 def test_a_policy_allows_one_port_of_the_internet(site: Site) -> None:
     path = site.lab.directory / "policy.toml"
     path.write_text(

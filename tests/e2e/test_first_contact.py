@@ -1,21 +1,31 @@
 """First contacts in a lab: the very first packet is answered.
 
-Its latency is asserted in tests/sim/agent/test_first_contact.py.
+Its latency is asserted in tests/sim/agent/test_first_contact.py. All programs of this lab have
+real starts, which show a missing import.
 """
 
 import itertools
+from collections.abc import Iterator
 
 import pytest
 
-from support.lab import Lab
+from support.lab import Lab, running_lab
 from support.lanes import slow
 from support.netns import Namespace
 from support.overlay import is_up, redirected
+from support.shared_lab import ONE_SERVER
 from wgmap_chaos.lab.inventory import AgentEntry
 
-pytestmark = [pytest.mark.netns, pytest.mark.one_server]
+pytestmark = [pytest.mark.netns, pytest.mark.real_starts]
 
 
+@pytest.fixture(scope="module")
+def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
+    with running_lab(tmp_path_factory.mktemp("lab"), *ONE_SERVER) as running:
+        yield running
+
+
+@pytest.mark.guarantee
 @pytest.mark.parametrize("delay_ms", [20, *slow(0)])
 def test_the_first_packet_to_a_peer_without_a_tunnel_is_answered(lab: Lab, delay_ms: int) -> None:
     """A single packet to a peer without a tunnel is answered, for each pair and family."""

@@ -24,6 +24,7 @@ def tables_with_rules(host: Namespace) -> set[str]:
     return {table.split()[1] for table in tables if " hook " in table}
 
 
+@pytest.mark.guarantee
 def test_every_nftables_table_is_restored_after_each_flush(tmp_path: Path) -> None:
     with running_lab(tmp_path, *OPTIONS) as lab:
         policy = tmp_path / "policy.toml"

@@ -60,6 +60,7 @@ def test_a_router_gets_64_prefixes_while_ip_fragment_reassembly_is_unavailable(
             assert first_reply_ms(other.netns, addresses[-1], WAIT_S) is not None
 
 
+@pytest.mark.guarantee
 def test_a_host_applies_changes_to_its_assignment_from_the_servers(tmp_path: Path) -> None:  # noqa: PLR0915  # one life of a host
     with settling_lab(tmp_path, *OPTIONS) as lab, ExitStack() as stack:
         host = lab.file.hosts[0]

@@ -439,6 +439,7 @@ async def test_a_flood_leaves_socket_buffer_space_for_devices_while_wireguard_go
     assert not flow.record.lost
 
 
+@pytest.mark.guarantee
 @pytest.mark.parametrize("unused", ["10.66.64.0", "fd66::7:0:0"])
 def test_a_scan_by_one_device_does_not_starve_the_lookups_of_other_devices(
     site: Lab, phone: StockDevice, unused: str

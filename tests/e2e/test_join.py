@@ -74,6 +74,7 @@ def test_a_host_joins_with_one_command(lab: Lab) -> None:
     assert (identity["name"], identity["prefixes"]) == ("h1", ["10.66.0.2/32", "fd66::2/128"])
 
 
+@pytest.mark.guarantee
 def test_only_one_of_two_hosts_can_join_with_a_single_use_invitation(lab: Lab) -> None:
     """Both join at the same time: one succeeds, and the other is told which one did."""
     hosts = lab.file.hosts[1:3]
@@ -110,6 +111,7 @@ def test_a_new_machine_takes_over_while_a_server_is_dead(lab: Lab) -> None:
         lab.start_servers(dead.name)
 
 
+@pytest.mark.guarantee
 def test_each_common_mistake_in_a_join_gets_its_own_error_message(lab: Lab) -> None:
     host = lab.file.hosts[4]
     line = lab.wgmap("invite", "spare")

@@ -25,7 +25,7 @@ from wgmap_chaos.workloads.operators import operate
 
 # The Raft library gives up a connection after half a minute.
 CUT_S = 35.0 if os.environ.get("WGMAP_LONG") else 4.0
-pytestmark = [pytest.mark.netns, pytest.mark.slow]
+pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.guarantee, pytest.mark.real_starts]
 
 
 def peer(number: int) -> dict[str, object]:

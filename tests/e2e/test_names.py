@@ -34,6 +34,7 @@ def stopped(*servers: ServerEntry) -> AbstractContextManager[None]:
     return paused(*filter(None, pids))
 
 
+@pytest.mark.guarantee
 def test_a_host_knows_its_peers_by_name_and_forwards_no_other_query(lab: Lab) -> None:
     source, target = lab.file.agents[:2]
     four, six = map(str, target.eids)

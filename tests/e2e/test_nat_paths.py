@@ -145,6 +145,7 @@ async def test_a_session_survives_a_nat_that_changes(lab: Lab, source: int, targ
             assert handshake(caller, other) == before
 
 
+@pytest.mark.guarantee
 @pytest.mark.slow
 @pytest.mark.parametrize("delay_ms", [20, *drill(0)])
 @pytest.mark.parametrize(
@@ -208,6 +209,7 @@ def control_bytes(lab: Lab, agent: AgentEntry) -> int:
     return sum(int(number) for line in lines for number in line.split()[1:])
 
 
+@pytest.mark.guarantee
 @pytest.mark.slow
 @pytest.mark.parametrize("delay_ms", [0, 20])
 async def test_a_tcp_transfer_goes_from_the_relay_to_a_direct_path(lab: Lab, delay_ms: int) -> None:

@@ -44,6 +44,7 @@ def lossless_pings(source: AgentEntry, target: AgentEntry, output: Path) -> Iter
             ping.kill()
 
 
+@pytest.mark.guarantee
 @pytest.mark.slow
 def test_renaming_a_peer_costs_no_packet(lab: Lab, tmp_path: Path) -> None:
     """a1 pings a2 while a2 is renamed at one server, and renamed back at another."""
@@ -64,6 +65,7 @@ def test_renaming_a_peer_costs_no_packet(lab: Lab, tmp_path: Path) -> None:
     assert lab.ping(source, target) is not None
 
 
+@pytest.mark.guarantee
 def test_a_host_that_was_enrolled_by_key_follows_a_new_prefix(lab: Lab) -> None:
     source, target = lab.file.agents[:2]
     address = target.eids[0] + 100
@@ -98,6 +100,7 @@ def test_events_name_the_leader_and_the_audit_trail_names_the_enrolled_peers(lab
     assert {agent.name for agent in lab.file.agents} <= enrolled
 
 
+@pytest.mark.guarantee
 @pytest.mark.slow
 def test_the_audit_trail_names_the_server_and_outlives_the_leader(lab: Lab) -> None:
     """Each server makes one change. The leader is last, and is killed right afterwards."""

@@ -325,6 +325,7 @@ def table_of(role: str) -> set[Cell]:
     }
 
 
+@pytest.mark.guarantee
 @pytest.mark.parametrize("role", TABLES)
 def test_a_host_accepts_only_the_traffic_in_its_documented_filter_table(
     site: Site, role: str
@@ -351,6 +352,7 @@ def test_a_local_user_cannot_bypass_the_exit_by_disguising_a_packet_as_a_reply(s
         assert drain(receiver) == []
 
 
+@pytest.mark.guarantee
 def test_only_the_uplink_of_an_exits_client_brings_packets_from_the_internet(site: Site) -> None:
     client = site.subjects["client"]
     for family, address in enumerate(UPLINK):
@@ -361,6 +363,7 @@ def test_only_the_uplink_of_an_exits_client_brings_packets_from_the_internet(sit
             assert receiver.recv(99) == b"uplink internet uplink"
 
 
+@pytest.mark.guarantee
 def test_an_exit_with_too_many_local_networks_is_disabled_and_reports_the_problem(
     site: Site,
 ) -> None:
@@ -376,6 +379,7 @@ def test_an_exit_with_too_many_local_networks_is_disabled_and_reports_the_proble
     wait_until(lambda: pings(client, WEB[0]), "the exit is open")
 
 
+@pytest.mark.guarantee
 def test_a_router_whose_network_is_down_sends_nothing_to_its_uplink(site: Site) -> None:
     router = site.subjects["router"]
     peer, _ = router.places["peer"]
@@ -442,6 +446,7 @@ def test_only_its_own_refused_queries_degrade_the_client_of_an_exit(site: Site) 
     assert client.has_problem(f"the resolver {resolver} is out of reach")
 
 
+@pytest.mark.guarantee
 def test_only_a_hosts_own_configuration_routes_a_part_of_the_overlay_to_a_local_link(
     site: Site,
 ) -> None:
@@ -493,6 +498,7 @@ def policy(site: Site) -> None:
     lab.wgmap("policy", "apply", str(path), "--yes")
 
 
+@pytest.mark.guarantee
 @pytest.mark.usefixtures("policy")
 @pytest.mark.parametrize("role", TABLES)
 def test_a_policy_only_restricts_the_traffic_in_the_documented_filter_table(

@@ -104,6 +104,7 @@ def link_local(net: Net) -> str | None:
     return str(addresses[0]["local"])
 
 
+@pytest.mark.guarantee
 @pytest.mark.slow
 async def test_the_raft_port_is_reachable_only_through_the_mesh_interface(
     net: Net, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

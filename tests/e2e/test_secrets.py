@@ -10,7 +10,7 @@ import pytest
 from support.lab import Lab, execute, program
 from wgmap_chaos.lab import topology
 
-pytestmark = [pytest.mark.slow, pytest.mark.netns]
+pytestmark = [pytest.mark.slow, pytest.mark.netns, pytest.mark.guarantee]
 
 LOOKS = (
     ("status",),

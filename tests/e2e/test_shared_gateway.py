@@ -35,6 +35,7 @@ from wgmap.protocol.shared_gateways import derive_keys
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_agent.shared_gateway import neighbours
 from wgmap_agent.shared_gateway.addresses import HARDWARE_ADDRESS, link_of
+from wgmap_agent.shared_gateway.core import Version
 from wgmap_agent.shared_gateway.health import SPLIT_BRAIN
 from wgmap_agent.shared_gateway.machine_rules import COUNTERS
 from wgmap_agent.shared_gateway.supervisor import LIST_FILE
@@ -218,6 +219,7 @@ def read_counters(namespace: Namespace) -> dict[str, int]:
     return {each["counter"]["name"]: each["counter"]["bytes"] for each in listed[1:]}
 
 
+@pytest.mark.guarantee
 def test_each_phone_reaches_its_own_host_and_resolves_names(gateway: SharedGateway) -> None:
     assert len({phone.addresses for phone in gateway.phones.values()}) == 1
     with no_loss(gateway, *TENANTS):
@@ -237,6 +239,7 @@ def test_a_wrong_key_and_the_other_seat_are_refused(gateway: SharedGateway) -> N
     assert [file.read_text() for file in files] == before
 
 
+@pytest.mark.guarantee
 def test_bytes_are_counted_exactly_and_once(gateway: SharedGateway) -> None:
     machine = holder(gateway)
     phone = Namespace(gateway.phones["acme"].netns)
@@ -263,6 +266,7 @@ def test_bytes_are_counted_exactly_and_once(gateway: SharedGateway) -> None:
     assert totals - totals_before == at_phone + Counter(exit_out=100_000, exit_in=30_000)
 
 
+@pytest.mark.guarantee
 def test_root_in_a_tenants_namespace_reaches_only_the_tenants_exit(gateway: SharedGateway) -> None:
     machine = holder(gateway)
     evil = machine.namespace_of("evil")
@@ -276,6 +280,7 @@ def test_root_in_a_tenants_namespace_reaches_only_the_tenants_exit(gateway: Shar
     assert not arrives(evil, machine.namespace_of("acme"), neighbour)
 
 
+@pytest.mark.guarantee
 def test_a_tenant_has_only_its_own_files_and_processes(gateway: SharedGateway) -> None:
     machine = holder(gateway)
     neighbour = machine.pid("acme")
@@ -304,6 +309,7 @@ def test_a_tenant_has_only_its_own_files_and_processes(gateway: SharedGateway) -
     assert done.stdout.splitlines() == allowed, done.stderr
 
 
+@pytest.mark.guarantee
 def test_the_kernel_charges_a_namespace_to_its_own_user(gateway: SharedGateway) -> None:
     agent = psutil.Process(holder(gateway).pid("evil"))
     with Path(f"/proc/{agent.pid}/ns/user").open("rb") as namespace:
@@ -311,6 +317,7 @@ def test_the_kernel_charges_a_namespace_to_its_own_user(gateway: SharedGateway) 
     assert owner == agent.uids().real != 0
 
 
+@pytest.mark.guarantee
 def test_a_flood_is_limited_to_its_tenants_rate(gateway: SharedGateway) -> None:
     evil = holder(gateway).namespace_of("evil")
     with (
@@ -351,8 +358,8 @@ def test_an_upgrade_and_a_crash_lose_no_packet(gateway: SharedGateway) -> None:
     resolver = machine.pid("basic", "resolver")
     with no_loss(gateway, *TENANTS):
         machine.stop()
-        content, _release = version.read_text().rsplit(" ", 1)
-        version.write_text(f"{content} former-release")
+        installed = Version(*version.read_text().split(" "))
+        version.write_text(" ".join(installed._replace(basis="former-release")))
         kill(pids["evil"], resolver)
         machine.start()
         wait_for_new_agent(machine, "acme", pids["acme"])
@@ -433,6 +440,7 @@ def test_renewals_restart_nothing_and_lose_no_packet(gateway: SharedGateway) -> 
     assert [machine.pid("acme") for machine in gateway.machines] == pids
 
 
+@pytest.mark.guarantee
 def test_a_tenant_that_is_listed_as_unsigned_keeps_no_trusted_key(gateway: SharedGateway) -> None:
     standby = next(machine for machine in gateway.machines if machine is not holder(gateway))
     slot = standby.directory / str(standby.slot("acme"))
@@ -467,6 +475,7 @@ def test_a_tenant_that_is_listed_as_unsigned_keeps_no_trusted_key(gateway: Share
     gateway.wait_until_serving(*TENANTS)
 
 
+@pytest.mark.guarantee
 def test_a_wiped_standby_takes_over_and_usage_accounting_continues(gateway: SharedGateway) -> None:
     old = holder(gateway)
     new = next(machine for machine in gateway.machines if machine is not old)
@@ -521,6 +530,7 @@ def test_a_floating_address_on_neither_machine_is_an_outage(gateway: SharedGatew
     wait_until_working(gateway, *TENANTS)
 
 
+@pytest.mark.guarantee
 def test_no_tenant_is_removed_while_the_map_servers_are_down(gateway: SharedGateway) -> None:
     machine = holder(gateway)
     server = str(gateway.lab.file.servers[0].underlay)
@@ -584,6 +594,7 @@ def wait_for_outcome(wanted: Outcome, client: End, server: End, service: str) ->
     wait_until(has_outcome, f"{service} from {client.peer} to {server.address} is {wanted}")
 
 
+@pytest.mark.guarantee
 def test_two_stock_routers_keep_their_lans(gateway: SharedGateway, tmp_path: Path) -> None:
     def wgmap(*arguments: str) -> str:
         return gateway.wgmap("acme", *arguments)

@@ -37,6 +37,7 @@ def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
         yield running
 
 
+@pytest.mark.guarantee
 @pytest.mark.parametrize("delay_ms", [0, 20])
 def test_the_first_packet_to_an_address_or_a_name_is_answered(lab: Lab, delay_ms: int) -> None:
     source, target = lab.file.agents[:2]

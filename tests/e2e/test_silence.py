@@ -68,6 +68,7 @@ def pair(lab: Lab) -> tuple[AgentEntry, AgentEntry]:
     return source, target
 
 
+@pytest.mark.guarantee
 @pytest.mark.slow
 @pytest.mark.parametrize("delay_ms", DELAYS_MS)
 async def test_a_one_way_flow_is_not_mistaken_for_a_dead_tunnel(

@@ -14,7 +14,7 @@ from wgmap_chaos.lab.waiting import until_true
 from wgmap_chaos.workloads import thief
 from wgmap_chaos.workloads.flow import Flow
 
-pytestmark = pytest.mark.netns
+pytestmark = [pytest.mark.netns, pytest.mark.guarantee]
 
 
 async def test_a_compromised_server_fools_only_the_host_that_joined_without_a_signature(

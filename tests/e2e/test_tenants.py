@@ -29,7 +29,7 @@ from wgmap_chaos.lab.ping import first_reply_ms
 from wgmap_chaos.lab.topology import Agent
 from wgmap_cluster.cli.main import main
 
-pytestmark = pytest.mark.netns
+pytestmark = [pytest.mark.netns, pytest.mark.slow]
 OPTIONS = "--servers=2", "--agents=0", "--hosts=6"
 API_PORT = 8443
 OVERLAY = "10.1.0.0/16"

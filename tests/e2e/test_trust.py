@@ -33,7 +33,7 @@ from wgmap.wg.keys import PublicKey
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
 from wgmap_chaos.lab.namespace import socket_in
 
-pytestmark = pytest.mark.netns
+pytestmark = [pytest.mark.netns, pytest.mark.guarantee]
 
 FORGED_KEY = bytes(range(32))
 ETH_P_IPV6 = 0x86DD

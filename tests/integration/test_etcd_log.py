@@ -107,6 +107,7 @@ async def writing(cluster: Cluster) -> AsyncIterator[Callable[[], Awaitable[None
         assert first.count(command) in allowed[outcome], (command, outcome)
 
 
+@pytest.mark.guarantee
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["kill", "freeze"])
 async def test_writes_continue_when_the_etcd_leader_fails(two_on_three: Cluster, how: str) -> None:
@@ -123,6 +124,7 @@ async def test_writes_continue_when_the_etcd_leader_fails(two_on_three: Cluster,
     await eventually(lambda: not cluster.problems("ms1"))
 
 
+@pytest.mark.guarantee
 @pytest.mark.slow
 async def test_the_log_recovers_after_all_etcd_members_are_killed_and_restarted(
     two_on_three: Cluster,
@@ -207,6 +209,7 @@ async def test_an_entry_that_the_etcd_watch_drops_is_still_applied(
     assert victim.commands == [b"one"]
 
 
+@pytest.mark.guarantee
 async def test_a_server_with_a_lagging_etcd_watch_reads_the_log_directly(
     two: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -226,6 +229,7 @@ async def test_a_server_with_a_lagging_etcd_watch_reads_the_log_directly(
     assert victim.commands == [b"one"]
 
 
+@pytest.mark.guarantee
 @pytest.mark.parametrize("with_snapshots", [False, True], ids=["entries", "snapshot"])
 async def test_a_server_rereads_the_log_when_its_watch_falls_behind_a_compaction(
     two: Cluster, monkeypatch: pytest.MonkeyPatch, with_snapshots: bool
@@ -257,6 +261,7 @@ async def test_a_server_rereads_the_log_when_its_watch_falls_behind_a_compaction
     assert late.stats()["snapshots_installed"] == with_snapshots
 
 
+@pytest.mark.guarantee
 async def test_only_one_of_two_concurrent_snapshots_succeeds_and_no_stale_chunks_remain(
     two: Cluster,
 ) -> None:
@@ -280,6 +285,7 @@ async def test_the_leader_takes_a_snapshot_when_the_log_has_grown(two: Cluster) 
     assert two.logs["ms2"].stats()["log_bytes"] == 0
 
 
+@pytest.mark.guarantee
 async def test_a_removed_server_applies_and_writes_nothing_more(two: Cluster) -> None:
     two.names.remove("ms2")
     await two.commit("ms1", b"the removal", b"a secret")
@@ -304,6 +310,7 @@ async def list_with_stale_answers(cluster: Cluster, name: str, stale: list[keys.
         await eventually(lambda: not stale and (watcher.is_current or watcher.loss))
 
 
+@pytest.mark.guarantee
 async def test_stale_etcd_responses_do_not_stop_a_server(two: Cluster) -> None:
     stale = await two.logs["ms2"]._watcher._read_summary()
     await two.commit("ms2", b"one")
@@ -312,6 +319,7 @@ async def test_stale_etcd_responses_do_not_stop_a_server(two: Cluster) -> None:
         await two.commit(name, b"on it goes")
 
 
+@pytest.mark.guarantee
 async def test_a_request_that_a_watch_delivers_again_is_handled_once(two: Cluster) -> None:
     handled = list[bytes]()
 
@@ -327,6 +335,7 @@ async def test_a_request_that_a_watch_delivers_again_is_handled_once(two: Cluste
     assert handled == [b"first", b"second"]
 
 
+@pytest.mark.guarantee
 async def test_a_corrupt_saved_log_position_does_not_stop_a_server(two: Cluster) -> None:
     await two.commit("ms2", b"one")
     await two.stop("ms2")
@@ -368,6 +377,7 @@ async def require_frozen(cluster: Cluster, name: str, commands: list[bytes]) -> 
     assert cluster.machines[name].commands == commands
 
 
+@pytest.mark.guarantee
 async def test_servers_keep_their_state_when_the_prefix_is_deleted_or_reused(two: Cluster) -> None:
     await two.commit("ms1", b"kept")
     await two.settled()
@@ -380,6 +390,7 @@ async def test_servers_keep_their_state_when_the_prefix_is_deleted_or_reused(two
     await require_frozen(two, "ms2", [b"kept"])
 
 
+@pytest.mark.guarantee
 @pytest.mark.slow
 async def test_servers_keep_their_state_when_etcd_is_emptied(two: Cluster) -> None:
     await two.commit("ms1", b"kept")
@@ -389,6 +400,7 @@ async def test_servers_keep_their_state_when_etcd_is_emptied(two: Cluster) -> No
         await require_frozen(two, name, [b"kept"])
 
 
+@pytest.mark.guarantee
 @pytest.mark.slow
 async def test_a_restored_etcd_stops_all_servers_until_the_right_data_is_back(
     two: Cluster, tmp_path: Path
@@ -487,6 +499,7 @@ async def test_missing_permissions_of_the_etcd_user_are_reported(
         await cluster.stop()
 
 
+@pytest.mark.guarantee
 async def test_a_write_that_races_with_a_change_of_etcd_users_is_retried(
     two: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

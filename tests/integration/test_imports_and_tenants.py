@@ -92,6 +92,7 @@ async def registered(replica: ReplicaProcess, nonce: int, ttl: int = 60) -> int:
         await client.close()
 
 
+@pytest.mark.guarantee
 @pytest.mark.drill
 async def test_importing_ten_thousand_peers_enrols_all_and_is_idempotent(tmp_path: Path) -> None:
     async with server(tmp_path / "ms1") as replica:
@@ -107,6 +108,7 @@ async def test_importing_ten_thousand_peers_enrols_all_and_is_idempotent(tmp_pat
         assert (await good(replica, "status"))["servers"][0]["applied_index"] > status["term"]
 
 
+@pytest.mark.guarantee
 @pytest.mark.slow
 async def test_a_restore_on_a_new_server_can_be_finished_after_a_crash(tmp_path: Path) -> None:
     """Back up, restore on a new server, kill it during the restore, and finish the restore."""
@@ -150,6 +152,7 @@ async def test_a_restore_on_a_new_server_can_be_finished_after_a_crash(tmp_path:
         assert (await wgmap(new, *restore)).code == 1
 
 
+@pytest.mark.guarantee
 @pytest.mark.slow
 async def test_the_audit_trail_records_each_backup_with_its_operator(tmp_path: Path) -> None:
     operator = PrivateKey.generate().public

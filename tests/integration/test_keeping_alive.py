@@ -115,6 +115,7 @@ def kill(server: Server) -> None:
     server.process.wait()
 
 
+@pytest.mark.guarantee
 def test_no_registration_expires_because_the_cluster_was_down_for_hours(server: Server) -> None:
     kill(server)
     # At the next start, the machine's uptime is two hours greater.
@@ -129,6 +130,7 @@ def test_no_registration_expires_because_the_cluster_was_down_for_hours(server: 
     repeat(server, range(PEERS))
 
 
+@pytest.mark.guarantee
 @pytest.mark.skipif(not LONG, reason="waits for a real grace: make test-long SUITE=guarantees")
 def test_only_a_peer_that_stops_renewing_expires_after_the_grace_period(
     server: Server,

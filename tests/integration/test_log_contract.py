@@ -19,6 +19,8 @@ from wgmap_cluster.state import rules
 from wgmap_cluster.state.commands import Command, Done, Revoke, encode
 from wgmap_cluster.state.machine import Machine
 
+pytestmark = pytest.mark.guarantee
+
 Servers: TypeAlias = LogCluster[Any]
 
 

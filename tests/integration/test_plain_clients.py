@@ -105,6 +105,7 @@ def test_a_map_reply_has_all_locators_in_order_with_priority_and_weight(server: 
         assert values == [(each.address, each.priority, each.weight) for each in wanted]
 
 
+@pytest.mark.guarantee
 @pytest.mark.slow
 def test_a_plain_client_gets_an_agents_locator_without_its_key(server: Server) -> None:
     """A locator with a key would crash the client. The agent is still notified of the lookup."""

@@ -38,6 +38,7 @@ async def three(tmp_path: Path) -> AsyncIterator[Cluster]:
     await cluster.stop()
 
 
+@pytest.mark.guarantee
 async def test_an_old_server_stops_at_a_new_command_and_continues_once_upgraded(
     three: Cluster,
 ) -> None:

@@ -67,6 +67,7 @@ async def test_a_removed_server_reports_its_removal_until_it_is_added_again(thre
     assert not three.logs[name].status().removed
 
 
+@pytest.mark.guarantee
 async def test_a_server_with_a_wiped_disk_rejoins_only_as_a_new_member(
     three: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -141,6 +142,7 @@ async def test_a_malformed_frame_only_closes_its_connection(
     assert three.failures == {}
 
 
+@pytest.mark.guarantee
 async def test_leadership_is_handed_over_without_losing_a_proposal(three: Cluster) -> None:
     leader = await three.leader()
     handing = asyncio.ensure_future(three.follower().hand_over())  # any server can ask
@@ -158,6 +160,7 @@ async def test_leadership_is_transferred_to_the_requested_server(three: Cluster)
         await leader.hand_over("ms9", deadline_s=0.3)
 
 
+@pytest.mark.guarantee
 @pytest.mark.parametrize(
     ("versions", "further", "talks", "too_old"),
     [
@@ -193,6 +196,7 @@ async def test_servers_connect_only_if_they_share_a_protocol_version(
     await log.stop()
 
 
+@pytest.mark.guarantee
 async def test_a_connection_with_a_malformed_greeting_or_wrong_server_names_is_closed(
     three: Cluster,
 ) -> None:
@@ -241,6 +245,7 @@ class FullFile(OutFile):
         self._file.close()
 
 
+@pytest.mark.guarantee
 async def test_a_disk_failure_is_reported_once_and_ends_all_pending_proposals(
     tmp_path: Path,
 ) -> None:

@@ -18,7 +18,7 @@ from support.processes.raft import ProcessCluster, ServerProcess
 from support.waiting import TIMEOUT_S, eventually
 from wgmap_cluster.log.raft.directory import check_state
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.guarantee]
 
 BUSY = {
     "snapshot_entries": 150,

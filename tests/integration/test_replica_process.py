@@ -100,6 +100,7 @@ async def test_an_acknowledged_registration_survives_a_kill_and_restart(
         await each.close()
 
 
+@pytest.mark.guarantee
 @pytest.mark.slow
 async def test_the_api_still_lists_peers_while_the_replica_restarts(
     replica: ReplicaProcess,
@@ -145,6 +146,7 @@ async def test_the_replica_exits_cleanly_on_sigterm(replica: ReplicaProcess) -> 
     await client.close()
 
 
+@pytest.mark.guarantee
 @pytest.mark.slow
 async def test_a_damaged_log_gives_a_one_line_error_and_exit_code_74(
     replica: ReplicaProcess,
@@ -175,6 +177,7 @@ async def test_an_unknown_configuration_key_is_named_with_exit_code_2(tmp_path: 
     replica.kill()
 
 
+@pytest.mark.guarantee
 @pytest.mark.slow
 async def test_a_burst_of_registrations_from_many_peers_is_fully_applied(
     replica: ReplicaProcess,

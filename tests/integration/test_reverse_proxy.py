@@ -76,6 +76,7 @@ async def test_the_proxy_forwards_a_single_streamed_event_without_buffering(prox
         assert (await stream.content.readuntil(b"late")).endswith(b"late")
 
 
+@pytest.mark.guarantee
 async def test_the_proxy_forwards_an_id_token_of_the_maximum_size(proxy: Opened) -> None:
     _, problem = await proxy.ask("GET", "/wgmap/v1/whoami", "x" * MAX_ID_TOKEN_BYTES)
     assert problem["detail"] == "needs a valid bearer token"

@@ -17,7 +17,7 @@ from wgmap.wg import keyfile
 from wgmap_cluster.log.raft.directory import WAL_NAME
 from wgmap_cluster.main import main as wgmap_server
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.guarantee]
 
 SECRET = "correct-horse-battery"
 PATHS = (

@@ -103,6 +103,7 @@ def enter_account(page: Browser, account: str) -> None:
     page.click("input[value=consent] ~ button")
 
 
+@pytest.mark.guarantee
 async def test_the_web_ui_signs_in_renews_and_signs_out(site: Site, page: Browser) -> None:
     await asyncio.to_thread(use_the_web_ui, site, page)
 
@@ -150,6 +151,7 @@ def one_failure(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(auth, "FAILURES", (1e-6, 1))
 
 
+@pytest.mark.guarantee
 @pytest.mark.usefixtures("one_failure")
 async def test_a_rate_limited_client_at_the_same_address_does_not_block_a_sign_in(
     site: Site, page: Browser
@@ -166,6 +168,7 @@ def sign_in_as_ada(site: Site, page: Browser) -> None:
     page.says("#own-tenant", "acme")
 
 
+@pytest.mark.guarantee
 async def test_signing_out_also_ends_the_session_in_duplicated_browser_tabs(
     site: Site, page: Browser
 ) -> None:
@@ -196,6 +199,7 @@ async def test_another_website_loses_its_handle_to_a_web_ui_tab_that_it_opened(
     await eventually(has_lost_the_tab, "the end of the opener's handle")
 
 
+@pytest.mark.guarantee
 async def test_the_command_line_signs_in_renews_and_signs_out(site: Site, page: Browser) -> None:
     await asyncio.to_thread(use_the_command_line, site, page)
 

@@ -162,6 +162,7 @@ async def test_a_follower_without_a_quorum_reports_no_leader(trio: Trio) -> None
     )
 
 
+@pytest.mark.guarantee
 async def test_a_backup_without_a_quorum_is_not_confirmed(trio: Trio) -> None:
     last = await trio.follower()
     await imported(trio, last, 3)
@@ -195,6 +196,7 @@ async def test_a_restore_survives_the_death_of_the_leader(trio: Trio, other: Tri
     assert [(row["action"], row["server"]) for row in rows] == [("restore", via)]
 
 
+@pytest.mark.guarantee
 async def test_two_concurrent_restores_of_one_backup_succeed_and_are_audited_once(
     trio: Trio, other: Trio
 ) -> None:
@@ -208,6 +210,7 @@ async def test_two_concurrent_restores_of_one_backup_succeed_and_are_audited_onc
     assert actions == ["backup", "restore"], "it is restored once"
 
 
+@pytest.mark.guarantee
 async def test_only_one_of_several_concurrent_conditional_changes_succeeds(trio: Trio) -> None:
     await imported(trio, await trio.leader(), 1)
     leader = trio.apis[await trio.leader()]

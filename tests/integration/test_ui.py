@@ -357,6 +357,7 @@ def test_a_tag_change_previews_the_peer_pairs_that_lose_access(
             window.says(row("cpe-berlin-01"), text)
 
 
+@pytest.mark.guarantee
 def test_an_edit_does_not_overwrite_a_concurrent_edit(window: Browser, tmp_path: Path) -> None:
     with opened(window, tmp_path, 5, refusals=(409, 412)) as server:
         open_berlin(window)
@@ -380,6 +381,7 @@ def test_an_edit_does_not_overwrite_a_concurrent_edit(window: Browser, tmp_path:
             assert text in window.text("#panel .facts")
 
 
+@pytest.mark.guarantee
 def test_a_tenant_manages_its_peers_and_sees_no_other_tenant_or_server(
     window: Browser, tmp_path: Path
 ) -> None:
@@ -634,6 +636,7 @@ def test_a_policy_is_validated_diffed_and_applied_and_its_verdicts_are_explained
         window.says("#verdict li", "noc")
 
 
+@pytest.mark.guarantee
 def test_a_tenant_changes_only_its_own_policy(window: Browser, tmp_path: Path) -> None:
     with ui_server(tmp_path / "admin.sock", 5) as server:
         try:
@@ -694,6 +697,7 @@ def rekey_with_a_long_file(window: Browser, client: Client) -> None:
     window.click("#done")
 
 
+@pytest.mark.guarantee
 @qr_codes.needs_decoder
 def test_a_device_gets_a_config_whose_private_key_stays_in_the_browser(
     window: Browser, tmp_path: Path
@@ -787,6 +791,7 @@ def test_a_tenant_adds_its_first_devices_on_a_shared_gateway(
             window.open("about:blank")
 
 
+@pytest.mark.guarantee
 def test_a_shared_gateways_peers_are_in_no_list_event_or_count(
     window: Browser, tmp_path: Path
 ) -> None:
@@ -830,6 +835,7 @@ def test_a_shared_gateways_peers_are_in_no_list_event_or_count(
         window.says(".figures", "10peers")
 
 
+@pytest.mark.guarantee
 def test_a_read_only_ui_offers_no_changes(window: Browser, tmp_path: Path) -> None:
     with opened(window, tmp_path, 5, "--read-only"):
         open_berlin(window)
@@ -910,6 +916,7 @@ def _assert_fits_a_phone(window: Browser, view: str, content: str) -> None:
     assert not window.run(cut_off), view
 
 
+@pytest.mark.guarantee
 def test_over_tls_a_token_is_asked_for(tmp_path: Path) -> None:
     with serving(tmp_path, Role.READ) as api, browser(1280, 900, INSECURE) as window:
         assert wgmap(["--socket", str(tmp_path / "admin.sock"), *ENROL]) == 0

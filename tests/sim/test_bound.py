@@ -131,6 +131,7 @@ def restart_with_clock_set_back(host: Host) -> None:
     host.start()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_stale_server", [False, True], ids=["no server", "stale server"])
 @pytest.mark.parametrize(
     "restart", [Host.reboot, restart_without_cache, restart_with_clock_set_back]
@@ -169,6 +170,7 @@ def test_answers_about_other_peers_do_not_prolong_a_revoked_peers_rights(
     assert HARMLESS_S < last_answer_s(lab, mole, victim.eid)[0] <= BOUND_S
 
 
+@pytest.mark.slow
 def test_a_host_that_has_lost_its_state_keeps_no_tunnel() -> None:
     lab, mole, victim = start_pair()
     revoke_unheard(lab, mole, mole, victim, has_stale_server=True)

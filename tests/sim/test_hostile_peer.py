@@ -159,6 +159,7 @@ steps = st.one_of(
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay_s", [0.02, *slow(0.0)])
 @settings(max_examples=EXAMPLES, derandomize=True, deadline=None)
 @given(plan=st.lists(steps, max_size=12))

@@ -11,9 +11,9 @@ from support.sim.agents.network import Fault
 from support.sim.scenario.play import play
 
 
-# The quick seeds must catch the mutants of this file. A new action changes what each seed plays.
+# The seeds of CI must catch the mutants of this file. A new action changes what each seed plays.
 # Multiples of three are signed, and have compromised servers.
-@pytest.mark.parametrize("seed", [1, 6, *slow(2, 11), *drill(3, 4, 5)])
+@pytest.mark.parametrize("seed", [*slow(1, 2, 6, 11), *drill(3, 4, 5)])
 def test_once_the_faults_end_exactly_the_allowed_pairs_talk(seed: int) -> None:
     play(seed)
 

@@ -17,6 +17,13 @@ import pytest
 if TYPE_CHECKING:
     from _pytest.mark.structures import ParameterSet
 
+REAL_TIME = ("tests/e2e/", "tests/integration/")
+
+
+def is_real_time(nodeid: str) -> bool:
+    """Return whether a test depends on the speed of real processes."""
+    return nodeid.startswith(REAL_TIME)
+
 
 def slow(*values: Any) -> "list[ParameterSet]":
     """Return slow cases for ``parametrize``. A tuple has one value for each argument."""

@@ -1,6 +1,7 @@
 """The lab that most end-to-end tests share: servers ms1 to ms3 and agents a1 to a4.
 
-Modules with the marker ``one_server`` share a patient lab that has only ms1.
+Each worker of pytest has its own. Modules with the marker ``one_server`` share a patient lab that
+has only ms1.
 
 After each test, faults are reset and the lab's health is checked. If the lab stays unhealthy, that
 test fails and the next one gets a new lab. A test must itself restart the daemons that it kills,
@@ -120,19 +121,12 @@ def lab(request: pytest.FixtureRequest, shared_lab: SharedLab) -> Iterator[Lab]:
     running = shared_lab.acquire(ONE_SERVER if has_one_server else THREE_SERVERS)
     yield running
     shared_lab.release(running)
-    if request.node is _last_user(request.session):
-        shared_lab.close()  # Even when idle it takes a quarter of a CPU.
 
 
 @pytest.fixture
 def disposable_lab(shared_lab: SharedLab) -> Iterator[Lab]:
-    """The shared lab for a test that damages it for good. Such tests run after its other users."""
+    """The shared lab for a test that damages it for good. Such tests run last in their file."""
     if "WGMAP_LAB" in os.environ:
         pytest.skip("would damage the lab of WGMAP_LAB")
     yield shared_lab.acquire()
     shared_lab.close()
-
-
-def _last_user(session: pytest.Session) -> pytest.Item:
-    users = [item for item in session.items if "shared_lab" in getattr(item, "fixturenames", ())]
-    return users[-1]

@@ -23,13 +23,17 @@ MAX_POLL_S = 0.05
 
 
 def wait_until(
-    condition: Callable[[], T | None], what: Description = "", timeout_s: float = TIMEOUT_S
+    condition: Callable[[], T | None],
+    what: Description = "",
+    timeout_s: float = TIMEOUT_S,
+    *,
+    max_poll_s: float = MAX_POLL_S,
 ) -> T:
-    """Poll ``condition`` and return its first true result.
+    """Poll ``condition`` and return its first true result. Raise ``max_poll_s`` for a costly one.
 
     Raises AssertionError after the timeout, with ``what`` in the message.
     """
-    intervals = _poll_intervals(what or repr(condition), timeout_s)
+    intervals = _poll_intervals(what or repr(condition), timeout_s, max_poll_s)
     while not (result := condition()):
         time.sleep(next(intervals))
     return result
@@ -47,7 +51,7 @@ async def eventually(
     condition: Callable[[], object], what: Description = "", timeout_s: float = TIMEOUT_S
 ) -> object:
     """Like ``wait_until``, but other tasks run between the polls. The condition may be async."""
-    intervals = _poll_intervals(what or repr(condition), timeout_s)
+    intervals = _poll_intervals(what or repr(condition), timeout_s, MAX_POLL_S)
     while True:
         result = condition()
         if inspect.iscoroutine(result):
@@ -57,10 +61,10 @@ async def eventually(
         await asyncio.sleep(next(intervals))
 
 
-def _poll_intervals(what: Description, timeout_s: float) -> Iterator[float]:
+def _poll_intervals(what: Description, timeout_s: float, max_poll_s: float) -> Iterator[float]:
     """Yield poll intervals of a tenth of the time waited, so that long waits use little CPU."""
     start = time.monotonic()
     while (waited_s := time.monotonic() - start) < timeout_s:
-        yield min(max(waited_s / 10, MIN_POLL_S), MAX_POLL_S)
+        yield min(max(waited_s / 10, MIN_POLL_S), max_poll_s)
     description = what() if callable(what) else what
     raise AssertionError(f"timeout after {timeout_s:g} s: {description}")

@@ -2,10 +2,8 @@
 
 import os
 import shlex
-import signal
 import subprocess
 import sys
-import threading
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
@@ -63,6 +61,11 @@ def run(
     return result.stdout
 
 
+class _Detached(subprocess.Popen[bytes]):
+    def __del__(self) -> None:
+        """Omit the warning that the process still runs: a daemon is meant to outlive its handle."""
+
+
 class Daemon:
     """A background process that outlives this one."""
 
@@ -70,33 +73,23 @@ class Daemon:
         self, argv: Sequence[str], log: Path, environment: Mapping[str, str] = os.environ
     ) -> None:
         """Start it in a session of its own, its output appended to ``log``; raises LabError."""
-        output = (str(log), os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
         try:
-            self.pid = os.posix_spawnp(
-                argv[0],
-                list(argv),
-                environment,
-                file_actions=[
-                    (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0),
-                    (os.POSIX_SPAWN_OPEN, 1, *output),
-                    (os.POSIX_SPAWN_DUP2, 1, 2),
-                ],
-                setsid=True,
-                setsigdef=[signal.SIGPIPE],  # Python ignores it, and that would be inherited
-            )
+            with log.open("ab") as output:
+                self._process = _Detached(
+                    argv,
+                    stdin=subprocess.DEVNULL,
+                    stdout=output,
+                    stderr=output,
+                    env=environment,
+                    start_new_session=True,
+                )
         except OSError as error:
             raise LabError(f"{shlex.join(argv)}: {error.strerror}") from error
-        self._code: int | None = None
-        self._lock = threading.Lock()  # waitpid succeeds only once
+        self.pid = self._process.pid
 
     def exit_code(self) -> int | None:
         """Return the exit code (negative for a signal), or None while it runs."""
-        with self._lock:
-            if self._code is None:
-                pid, status = os.waitpid(self.pid, os.WNOHANG)
-                if pid:
-                    self._code = os.waitstatus_to_exitcode(status)
-        return self._code
+        return self._process.poll()
 
 
 def tail(log: Path) -> str:

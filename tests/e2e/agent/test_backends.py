@@ -33,6 +33,7 @@ async def test_first_contact_works_over_ipv4_and_ipv6(backend: Backend, tmp_path
         await eventually(lambda: bed.a1.counter("handshake_completed"), bed.a1.log)
 
 
+@pytest.mark.guarantee
 @pytest.mark.slow
 async def test_grants_are_enforced_in_both_families(backend: Backend, tmp_path: Path) -> None:
     await skip_unless_chosen(backend)

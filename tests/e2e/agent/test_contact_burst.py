@@ -21,7 +21,7 @@ from wgmap.clock import now
 CONTACTS = int(os.environ.get("WGMAP_BURST", "64"))
 DELAYS_MS = (0, 20) if "WGMAP_BURST" in os.environ else (20,)
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow]
+pytestmark = [pytest.mark.netns, pytest.mark.real_starts, pytest.mark.slow]
 log = logging.getLogger(__name__)
 
 

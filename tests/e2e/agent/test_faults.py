@@ -67,6 +67,7 @@ async def silence_server(bed: Fleet) -> None:
     await eventually(lambda: bed.a1.counter("datagram_malformed"))
 
 
+@pytest.mark.guarantee
 @pytest.mark.slow
 async def test_a_notification_from_the_underlay_is_not_accepted(tmp_path: Path) -> None:
     async with fleet(tmp_path, 0, count=1) as bed:
@@ -139,6 +140,7 @@ async def test_an_interface_that_vanishes_is_recreated(tmp_path: Path, fault: st
         await contact(bed)
 
 
+@pytest.mark.guarantee
 @pytest.mark.slow
 @pytest.mark.parametrize("is_shared", [False, True])
 async def test_no_user_can_take_a_port_that_the_agent_needs(

@@ -24,7 +24,7 @@ from wgmap.net import rawport
 from wgmap.net.tun import Tun
 from wgmap_agent.host.dataport import DataPort
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow]
+pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.guarantee]
 
 DATA_PORT = 51820
 CONTROL_PORT = 51823  # the agent's

@@ -86,6 +86,7 @@ async def test_an_upgrade_loses_no_packet(tmp_path: Path, family: int) -> None:
         assert upgraded.refused == 0
 
 
+@pytest.mark.guarantee
 @pytest.mark.slow
 @pytest.mark.parametrize("running", [True, False], ids=["running", "dead"])
 async def test_down_removes_all_of_the_agents_kernel_state_and_nothing_else(
@@ -127,6 +128,7 @@ async def test_a_second_agent_is_refused(tmp_path: Path) -> None:
         assert bed.a1.registered()
 
 
+@pytest.mark.guarantee
 @pytest.mark.slow
 async def test_a_change_of_address_is_registered_and_the_flow_continues(tmp_path: Path) -> None:
     async with fleet(tmp_path, 10) as bed:

@@ -19,6 +19,7 @@ DEAFEN = (
 )
 
 
+@pytest.mark.guarantee
 async def test_enabling_max_age_cuts_no_tunnel_and_a_start_after_max_age_removes_the_tunnel(
     tmp_path: Path,
 ) -> None:

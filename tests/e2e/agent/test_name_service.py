@@ -127,6 +127,7 @@ def test_a_program_that_keeps_overwriting_the_dns_settings_is_reported_as_a_prob
         wait_until(lambda: "systemd-resolved" not in problems(), "the problem has ended")
 
 
+@pytest.mark.guarantee
 async def test_the_resolver_of_another_network_namespace_is_left_alone(lab: Lab, bus: Bus) -> None:
     """In a lab on a desktop, the index of the agent's interface could be that of the uplink."""
     agent = lab.file.agents[0]
@@ -169,6 +170,7 @@ def answers(client: Namespace, address: object, port: int = DNS_PORT) -> list[st
     return transports
 
 
+@pytest.mark.guarantee
 def test_dns_answers_containers_but_neither_peers_nor_the_lan(lab: Lab) -> None:
     agent, peer = lab.file.agents
     host = Namespace(agent.netns)

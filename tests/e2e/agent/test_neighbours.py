@@ -69,6 +69,7 @@ def has_sent(datagrams: FlowRecord, count: int) -> bool:
     return len(datagrams.sent) >= count
 
 
+@pytest.mark.guarantee
 @pytest.mark.parametrize("name", NEIGHBOURS)
 async def test_tunnels_work_beside_other_network_software_which_keeps_its_own_traffic(
     tmp_path: Path, name: str

@@ -50,6 +50,7 @@ def send(source: Namespace, address: str, port: int = PORT) -> None:
         sender.sendto(b"secret", (address, port))
 
 
+@pytest.mark.guarantee
 async def test_early_and_later_packets_meet_the_same_firewall(tmp_path: Path) -> None:
     """The firewall names only the data interface, and checks the reverse path strictly."""
     async with fleet(tmp_path, 0, rp_filter=1) as bed:
@@ -117,6 +118,7 @@ def problems(agent: AgentHost) -> str:
     return "; ".join(problem["what"] for problem in agent.status()["problems"])
 
 
+@pytest.mark.guarantee
 @pytest.mark.slow
 async def test_packets_for_the_overlay_leave_by_no_other_interface(tmp_path: Path) -> None:
     async with fleet(tmp_path, 0) as bed:

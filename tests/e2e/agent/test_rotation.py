@@ -72,6 +72,7 @@ async def test_an_established_flow_loses_no_packet_during_a_key_rotation(tmp_pat
 STEPS_S = (0.0, 0.15)
 
 
+@pytest.mark.guarantee
 @pytest.mark.slow
 @pytest.mark.parametrize("after_s", STEPS_S)
 async def test_an_agent_killed_during_a_key_rotation_ends_with_one_key_and_its_tunnels(

@@ -49,6 +49,7 @@ async def all_ways(bed: Fleet) -> None:
             assert behind.lost == [], host.log()
 
 
+@pytest.mark.guarantee
 @pytest.mark.parametrize(
     ("delay_ms", "rp_filter"), [(20, 1), *slow((0, 0)), *drill((0, 1), (20, 0))]
 )
@@ -70,6 +71,7 @@ async def test_an_overlay_that_covers_the_underlay_causes_no_recursive_routing(
             assert f"dev {agent.port}" in marked
 
 
+@pytest.mark.guarantee
 @pytest.mark.slow
 async def test_prefixes_outside_the_overlay_are_left_alone(tmp_path: Path) -> None:
     """Split tunnelling: nothing of the main table changes, whatever the overlay covers."""
@@ -104,6 +106,7 @@ async def test_a_newly_configured_routing_table_replaces_the_old_table(tmp_path:
         await all_ways(bed)
 
 
+@pytest.mark.guarantee
 @pytest.mark.slow
 async def test_a_peer_reaches_no_other_network_behind_a_router(tmp_path: Path) -> None:
     """The sender has no agent, and makes its WireGuard carry packets for a private network."""

@@ -27,7 +27,7 @@ from wgmap_cluster.cli.main import main as wgmap
 from wgmap_cluster.runtime.state_dir import CONTROL_KEY, MESH_KEY, load_key
 from wgmap_cluster.stream.messages import SOCKET_NAME
 
-pytestmark = pytest.mark.netns
+pytestmark = [pytest.mark.netns, pytest.mark.guarantee, pytest.mark.real_starts]
 CAPABILITIES = "CapPrm|CapEff"  # The ambient ones are a part of the permitted ones.
 DAC_OVERRIDE = 2
 TRUSTING = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

@@ -21,6 +21,7 @@ PROBES = 200
 NO_SEARCHES = Searches(StreamConsumer(None), Counter())
 
 
+@pytest.mark.guarantee
 async def test_answers_to_nat_probes_are_rate_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reflector, "now", lambda: 0.0)
     monkeypatch.setattr(reflector, "MAX_ANSWERS_PER_S", RATE)

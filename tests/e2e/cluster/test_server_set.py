@@ -103,6 +103,7 @@ def four(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
         yield running
 
 
+@pytest.mark.guarantee
 def test_a_server_is_replaced_by_one_with_an_empty_disk_under_load(four: Lab) -> None:
     *others, fourth = four.file.servers
     with lookups(four):
@@ -153,6 +154,7 @@ def test_an_agent_that_starts_again_keeps_the_tunnels_to_servers_that_it_learnt(
     wait_until(lambda: reachable(four, fourth) == 2, "both agents reach the new server")
 
 
+@pytest.mark.guarantee
 def test_all_servers_killed_at_once_come_back_with_the_server_that_was_added(four: Lab) -> None:
     servers = list(four.file.servers)
     end(*servers)

@@ -26,6 +26,7 @@ from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_cluster.runtime.state_dir import CONTROL_KEY, load_key, make_keys
 
 pytestmark = [
+    pytest.mark.real_starts,
     pytest.mark.netns,
     pytest.mark.skipif(os.geteuid() != 0, reason="needs root and network namespaces"),
 ]
@@ -185,6 +186,7 @@ def test_nat_probes_are_answered_beside_wireguard(site: Site) -> None:
     wait_until(site.asks, "WireGuard has the port as before")
 
 
+@pytest.mark.guarantee
 def test_the_tunnel_outlives_the_server_and_does_not_hold_its_lock(site: Site) -> None:
     wait_until(site.asks, "answers")
     before = interface_indexes(site.server_ns, site.interface)
@@ -198,6 +200,7 @@ def test_the_tunnel_outlives_the_server_and_does_not_hold_its_lock(site: Site) -
     assert interface_indexes(site.server_ns, site.interface) == before
 
 
+@pytest.mark.guarantee
 def test_the_underlay_does_not_reach_the_map_service(site: Site) -> None:
     wait_until(site.asks, "answers")
     site.agent_ns.ip("link", "set", site.agent_interface, "down")
@@ -218,6 +221,7 @@ def test_the_underlay_does_not_reach_the_map_service(site: Site) -> None:
             forged.recv(4096)
 
 
+@pytest.mark.guarantee
 @pytest.mark.slow
 def test_an_nftables_flush_just_before_shutdown_is_repaired(site: Site) -> None:
     tables = site.server_ns.run("nft", "list tables").splitlines()

@@ -30,7 +30,7 @@ from wgmap_chaos.lab.inventory import AgentEntry
 from wgmap_chaos.workloads.nat_paths import tunnel
 from wgmap_cluster.config import CONTROL_PORT
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow]
+pytestmark = pytest.mark.netns
 TENANT = 7
 DATA_PORT = 51820
 NEW = bytes([70]) + KEY[1:]
@@ -132,6 +132,7 @@ def test_tenants_with_overlapping_addresses_are_isolated(twice: Lab, base: int) 
     assert resolve(lab, str(shared), "default")["found"]
 
 
+@pytest.mark.slow
 def test_the_relay_stays_within_a_tenant(twice: Lab) -> None:
     lab = twice
     a1, a2, b1, b2 = lab.file.agents

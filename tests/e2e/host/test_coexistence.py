@@ -99,6 +99,7 @@ async def test_mss_clamping_fits_forwarded_connections_into_the_tunnel_without_i
                 assert end.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG) <= MTU - header_bytes
 
 
+@pytest.mark.guarantee
 @pytest.mark.parametrize("change", ["| 0x10000", "& 0xffffc0ff | 0x100"], ids=["calico", "mwan3"])
 async def test_only_tunnel_packets_bypass_the_exit_node_whatever_marks_other_programs_set(
     site: Site, change: str

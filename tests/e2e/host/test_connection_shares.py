@@ -22,7 +22,7 @@ from wgmap_agent.host.firewall.older_connections import MIDWAY
 from wgmap_agent.host.firewall.table import Table
 from wgmap_chaos.lab.namespace import socket_in
 
-pytestmark = pytest.mark.netns
+pytestmark = [pytest.mark.netns, pytest.mark.guarantee]
 OVERLAYS = {4: ip_network("10.66.0.0/16"), 6: ip_network("fd66::/56")}
 INTERNET = {4: ip_network("198.51.100.0/24"), 6: ip_network("2001:db8::/64")}
 PORT = 7

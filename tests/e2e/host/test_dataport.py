@@ -45,6 +45,7 @@ def receive(port: DataPort, what: str) -> tuple[Endpoint, bytes]:
     return received.source, received.data
 
 
+@pytest.mark.guarantee
 def test_the_agent_receives_only_its_own_messages_and_wireguard_receives_all_datagrams(
     hosts: tuple[Namespace, Namespace], family: socket.AddressFamily
 ) -> None:

@@ -98,6 +98,7 @@ async def test_a_further_connection_evicts_the_oldest_and_udp_goes_on(
         writer.close()
 
 
+@pytest.mark.guarantee
 async def test_one_udp_packet_yields_only_one_dns_query(queries: list[Message]) -> None:
     last = dns.message.make_query("a2.wgmap", "A")
     with socket.socket(type=socket.SOCK_DGRAM) as client:
@@ -113,6 +114,7 @@ def low_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dns_listener, "MAX_QUERIES_PER_S", 5)
 
 
+@pytest.mark.guarantee
 @pytest.mark.usefixtures("low_limit")
 async def test_udp_and_tcp_share_a_rate_limit(
     queries: list[Message], monkeypatch: pytest.MonkeyPatch
@@ -126,6 +128,7 @@ async def test_udp_and_tcp_share_a_rate_limit(
         assert len(queries) == 5 * second
 
 
+@pytest.mark.guarantee
 async def test_pipelined_dns_queries_leave_a_reserve_for_other_clients(
     queries: list[Message], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -135,6 +138,7 @@ async def test_pipelined_dns_queries_leave_a_reserve_for_other_clients(
     assert len(await exchange(FRAMED + b"\0\0")) == len(FRAMED)
 
 
+@pytest.mark.guarantee
 @pytest.mark.parametrize("clients", ["users", "users at the socket's port", "containers"])
 def test_each_dns_client_has_a_rate_limit_and_quiet_clients_have_a_reserve(
     clients: str, monkeypatch: pytest.MonkeyPatch
@@ -191,6 +195,7 @@ async def test_a_port_that_was_taken_is_bound_once_it_is_free() -> None:
     await listener.close()
 
 
+@pytest.mark.guarantee
 async def test_a_gateway_limits_dns_connections_per_device_and_still_accepts_another_device(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -34,7 +34,7 @@ from wgmap_agent.gateway.table import (
 )
 from wgmap_chaos.lab.namespace import socket_in
 
-pytestmark = pytest.mark.netns
+pytestmark = [pytest.mark.netns, pytest.mark.guarantee]
 GATEWAY = Endpoint.parse("192.0.2.1:51823")
 DEVICE = Endpoint.parse("192.0.2.2:40000")
 POOL = ip_network("10.66.128.0/18")

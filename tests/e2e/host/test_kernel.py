@@ -176,6 +176,7 @@ async def test_a_route_with_a_small_mtu_limits_connected_sockets_and_forwarded_p
     assert f"mtu={NARROW_MTU}" in answer.replace(" = ", "=")
 
 
+@pytest.mark.guarantee
 async def test_stale_kernel_entries_are_removed_and_foreign_entries_stay(
     kernel: Kernel, host: Namespace, bed: Netbed
 ) -> None:
@@ -255,6 +256,7 @@ def test_nftables_set_elements_survive_a_rewrite_of_the_rules(bed: Netbed) -> No
         assert namespace.run("nft", "list", "tables") == ""
 
 
+@pytest.mark.guarantee
 def test_a_foreign_change_right_after_a_write_is_not_taken_for_our_own(
     bed: Netbed, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -36,7 +36,7 @@ from wgmap_agent.shared_gateway.machine_table import NAME, MachineTable
 from wgmap_agent.shared_gateway.slots import Slots
 from wgmap_chaos.lab.namespace import socket_in
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow]
+pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.guarantee]
 ACME = Tenant("acme", 0, has_exit=True)
 BOLT = Tenant("bolt", 1, has_exit=True)
 CORE = Tenant("core", 2, has_exit=False)

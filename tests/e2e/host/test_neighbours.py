@@ -21,7 +21,7 @@ from wgmap_agent.host.dataport import DataPort
 from wgmap_agent.host.firewall import border, chains
 from wgmap_agent.host.firewall.table import Table
 
-pytestmark = pytest.mark.netns
+pytestmark = [pytest.mark.netns, pytest.mark.guarantee]
 
 DATA_PORT = 51820
 CONTROL_PORT = 51822

@@ -42,7 +42,7 @@ from wgmap_agent.gateway.pair_tables import MAX_UNUSED_CHAINS, PairTables
 from wgmap_agent.gateway.pairs import NOBODY, Packet, Pair, Pairs
 from wgmap_agent.host.firewall.access_filter import AccessFilter
 
-pytestmark = pytest.mark.netns
+pytestmark = [pytest.mark.netns, pytest.mark.guarantee]
 ARRIVED = Outcome.ARRIVED
 PROHIBITED = Outcome.PROHIBITED
 OVERLAY = ip_network("10.66.0.0/16"), ip_network("fd66::/48")

@@ -19,7 +19,7 @@ from wgmap_agent.core.types import Interface
 from wgmap_agent.host.firewall import chains, shares
 from wgmap_agent.host.firewall.table import Table
 
-pytestmark = pytest.mark.netns
+pytestmark = [pytest.mark.netns, pytest.mark.guarantee]
 
 BURST = 20
 FLOOD = 200

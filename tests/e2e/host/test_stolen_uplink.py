@@ -21,7 +21,7 @@ from wgmap_agent.core.types import CONTROL_PREFIX, Kind, Saved, StateChange
 from wgmap_agent.host import desired
 from wgmap_agent.host.kernel import open_kernel
 
-pytestmark = pytest.mark.netns
+pytestmark = [pytest.mark.netns, pytest.mark.guarantee]
 each_tenant = pytest.mark.parametrize("is_signed", [False, True])  # Unsigned, the theft works.
 
 PEER = "10.66.2.1"

@@ -147,6 +147,7 @@ async def test_a_port_that_another_program_has_is_refused_until_it_is_free(
     assert (await left.devices.interfaces[DATA].read()).listen_port == PORT + 1
 
 
+@pytest.mark.guarantee
 async def test_changing_the_private_key_leaves_the_udp_socket_open(ends: tuple[End, End]) -> None:
     """Packets would be lost while a device reopened its socket."""
     left, _ = ends

@@ -40,7 +40,7 @@ from wgmap_cluster.interfaces.firewall import Firewall, read_relay_usage, thrott
 from wgmap_cluster.interfaces.setup import TunnelSpec, ensure_interface
 from wgmap_cluster.supervisor import sockets as supervisor_sockets
 
-pytestmark = pytest.mark.netns
+pytestmark = [pytest.mark.netns, pytest.mark.guarantee]
 CONTROL = ControlSection()
 DATA_PORT = 51820
 LISP_PORT = 4342

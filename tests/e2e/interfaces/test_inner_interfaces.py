@@ -34,7 +34,7 @@ from wgmap_cluster.config import CONTROL_PORT, MESH_PORT, RAFT_PORT, ControlSect
 from wgmap_cluster.interfaces.firewall import Firewall
 from wgmap_cluster.interfaces.setup import TunnelSpec
 
-pytestmark = pytest.mark.netns
+pytestmark = [pytest.mark.netns, pytest.mark.guarantee]
 
 KEY = PrivateKey.generate()  # of the server
 AGENT = IPv6Address("fd77:676d:6170::a")

@@ -22,6 +22,7 @@ ANY = IPv6Address("::")
 SERVICE_PORT = 111
 
 
+@pytest.mark.guarantee
 async def test_a_server_reaches_no_service_of_a_joining_host(
     backend: Backend, monkeypatch: pytest.MonkeyPatch
 ) -> None:

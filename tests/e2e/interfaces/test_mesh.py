@@ -206,6 +206,7 @@ async def test_an_unanswered_initiation_is_repeated_by_a_reset(mesh: Mesh) -> No
     assert await mesh.low.answers(mesh.high)
 
 
+@pytest.mark.guarantee
 async def test_a_restarted_daemon_adopts_the_tunnel_as_it_is(mesh: Mesh) -> None:
     for node in (mesh.low, mesh.high):
         await node.start(*mesh.table)
@@ -232,6 +233,7 @@ async def test_a_rebooted_server_starts_the_handshake_itself(mesh: Mesh, which: 
     assert await other.answers(rebooted)
 
 
+@pytest.mark.guarantee
 async def test_a_server_whose_address_changes_keeps_sending(mesh: Mesh) -> None:
     """wireguard-go alone would keep sending from the address that is gone, for 15 s."""
     for node in (mesh.low, mesh.high):

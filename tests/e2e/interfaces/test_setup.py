@@ -110,6 +110,7 @@ async def test_a_mesh_interface_has_its_address_and_leaves_routes_to_others(
     await device.close()
 
 
+@pytest.mark.guarantee
 async def test_an_agent_reaches_the_server_and_nothing_behind_it(
     bed: Netbed, backend: Backend, network: Network, make: Make, spec: TunnelSpec
 ) -> None:

@@ -174,6 +174,7 @@ async def test_metrics_and_tables_are_kept_apart(network: Network, port: str) ->
         assert await network.routes(port, table=1077) == []
 
 
+@pytest.mark.guarantee
 async def test_foreign_routes_are_not_deleted(
     network: Network, namespace: Namespace, port: str
 ) -> None:

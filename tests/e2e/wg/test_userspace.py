@@ -66,6 +66,7 @@ async def device(bed: Netbed, namespace: Namespace) -> AsyncIterator[UserspaceIn
     await device.close()
 
 
+@pytest.mark.guarantee
 async def test_tunnels_outlive_a_killed_owner(bed: Netbed, namespace: Namespace) -> None:
     name = bed.name("w")
     owner = bed.popen(namespace, sys.executable, "-c", OWNER, name, stdout=subprocess.PIPE)
@@ -80,6 +81,7 @@ async def test_tunnels_outlive_a_killed_owner(bed: Netbed, namespace: Namespace)
     await device.close()
 
 
+@pytest.mark.guarantee
 async def test_wireguard_go_shares_no_session_or_file_descriptor_with_its_parent(
     bed: Netbed, namespace: Namespace
 ) -> None:

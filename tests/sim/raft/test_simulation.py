@@ -21,6 +21,7 @@ def test_five_servers_keep_the_raft_invariants_under_random_faults(first: int) -
     assert sum(run.counts["applied"] for run in runs) > 500
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 2])
 def test_clusters_of_one_and_two_servers_keep_the_raft_invariants_under_random_faults(
     count: int,

@@ -1,4 +1,4 @@
-"""tests/e2e/test_documents.py covers every command in the guides, and its parser works."""
+"""tests/e2e/documents covers every command in the guides, and its parser works."""
 
 import re
 

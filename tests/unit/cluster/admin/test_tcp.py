@@ -101,6 +101,7 @@ async def test_a_token_works_until_revoked_and_its_secret_is_not_in_the_log(open
     assert (await opened.ask("GET", "/v1/whoami", token))[0] == 401, "a new token has its name"
 
 
+@pytest.mark.slow
 async def test_an_expired_token_is_refused_and_its_stream_ends(
     opened: Opened, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -449,6 +449,7 @@ async def test_a_damaged_backup_restores_nothing(
         assert other.machine.copies() == before
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("tenant_of_lines")
 async def test_an_interrupted_restore_resumes_when_repeated(
     cluster: Cluster, tmp_path: Path

@@ -246,6 +246,7 @@ async def test_a_command_works_with_stderr_closed(cluster: Cluster) -> None:
     assert (process.returncode, len(json.loads(out))) == (0, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "text"),
     [

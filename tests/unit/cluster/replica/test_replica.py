@@ -179,6 +179,7 @@ def admin_api(whole: Whole) -> AdminApi:
     return AdminApi(config("ms1", 1.0), replica.machine, replica.decider, None, replica.note)
 
 
+@pytest.mark.slow
 async def test_revoking_a_peer_removes_its_control_tunnel(whole: Whole) -> None:
     whole.before(bootstrap(1), enrol("a1", 1, "10.66.1.0/24"), enrol("a2", 2, "10.66.2.0/24"))
     async with whole.running():

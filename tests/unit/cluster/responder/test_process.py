@@ -152,6 +152,7 @@ async def _until_ready(rig: Rig) -> None:
             pass
 
 
+@pytest.mark.slow
 async def test_the_responder_answers_notifies_registers_and_survives_the_death_of_its_replica(
     rig: Rig,
 ) -> None:

@@ -373,6 +373,7 @@ def test_a_responder_with_empty_tables_answers_no_request() -> None:
     assert service.counters["rejected.unknown_source"] == 1
 
 
+@pytest.mark.slow
 def test_answering_lookups_leaks_no_memory() -> None:
     """A responder runs for months, so a thousand more answers must not increase its memory."""
     network = Network(*TWO)

@@ -215,6 +215,7 @@ def measured() -> list[tuple[type, Work, Work]]:
     return [(kind, small, large) for (kind, small), (_, large) in pairs]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", rules.RULES)
 def test_the_cpu_and_memory_cost_of_a_command_does_not_grow_with_the_tables(
     measured: list[tuple[type, Work, Work]], kind: type

@@ -33,6 +33,7 @@ def server(tmp_path: Path) -> Iterator[Server]:
     server.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("beats_s", ["0", "1.5"])
 async def test_a_process_that_hangs_is_killed_and_started_again(
     beats_s: str, monkeypatch: pytest.MonkeyPatch

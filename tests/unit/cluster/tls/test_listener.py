@@ -303,6 +303,9 @@ async def test_a_source_over_its_rate_limit_is_delayed_and_another_source_is_not
     await (await site.connect("127.0.0.3")).send_bytes(DATA)
     first, _ = await receive(site.control)
     assert first == DATA
+    flooder.get_extra_info("socket").shutdown(
+        socket.SHUT_RDWR
+    )  # Nobody would read its close frame.
 
 
 async def test_a_cgnat_port_block_has_a_reserve_beyond_its_sources_message_rate(site: Site) -> None:

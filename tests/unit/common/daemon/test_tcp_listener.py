@@ -44,6 +44,7 @@ SAYS = {"plain": "Traceback", "ours": "a client cannot be accepted"}
 MAX_LINES = 5  # one a second
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["plain", "ours"])
 def test_running_out_of_descriptors_logs_few_lines_and_all_clients_are_served_later(
     tmp_path: Path, how: str

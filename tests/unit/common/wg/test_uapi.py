@@ -142,6 +142,7 @@ class TestParse:
         )
         assert got == wanted
 
+    @pytest.mark.slow
     @given(*[st.lists(peer_states, max_size=5, unique_by=lambda peer: peer.key)] * 2)
     def test_the_peer_cache_never_changes_the_parsed_state(
         self, before: list[PeerState], after: list[PeerState]

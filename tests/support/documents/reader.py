@@ -1,30 +1,25 @@
-"""The guides' commands are typed as they are printed, and their output is as shown.
+"""A reader who types the guides' commands as they are printed, and compares their output.
 
-With ``--log-cli-level=INFO`` the test prints every command with its full output.
+With ``--log-cli-level=INFO`` a test prints every command with its full output.
 """
 
 import logging
 import re
-import shutil
-import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-import pytest
-
 from support.documents import pages, wg_quick
-from support.documents.pages import GUIDES, WORKSTATION, Step
-from support.documents.shell import PROGRAMS, Shell, shell
-from support.lab import chaos, leftovers
+from support.documents.pages import WORKSTATION, Step
+from support.documents.shell import Shell, shell
 from support.netns import netbed
-from support.waiting import TIMEOUT_S
+from support.waiting import TIMEOUT_S, wait_until
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow]
 log = logging.getLogger(__name__)
 
 COMMAND_S = 12 * TIMEOUT_S  # The longest command is the demo.
-# They have the addresses 192.0.2.1 and following.
+REPEAT_PAUSE_S = 1.0  # Each repetition starts a program, and takes CPU time from the daemons.
+# The hosts of the guides. They have the addresses 192.0.2.1 and following.
 HOSTS = ("ms1", "ms2", "ms3", "ms4", "web1", "web2", "db1", "gw1", "crm", "cpe1", "cpe2")
 # A reader repeats these while daemons start. Every other command must work the first time.
 REPEATED = re.compile(
@@ -71,26 +66,18 @@ def follow(names: tuple[str, ...], shells: dict[str, Shell]) -> None:
 
 
 def _type(host: Shell, step: Step) -> tuple[int, str]:
-    end = time.monotonic() + (TIMEOUT_S if REPEATED.match(step.command) else 0)
-    while True:
+    """Return a command's exit code and output; those of its last run if it is one of REPEATED."""
+    results = []
+
+    def is_as_shown() -> bool:
         code, printed = host.run(step.command, COMMAND_S)
-        as_shown = code == 0 and pages.compare(step.shown, printed) is not None
-        if as_shown or time.monotonic() > end:
-            return code, printed
+        results.append((code, printed))
+        return code == 0 and pages.compare(step.shown, printed) is not None
 
-
-def test_the_quick_starts_commands_work_as_printed(tmp_path: Path) -> None:
-    (tmp_path / ".venv").symlink_to(PROGRAMS.parent)
-    (tmp_path / "Makefile").symlink_to(pages.ROOT / "Makefile")
-    (tmp_path / "scripts").mkdir()
-    shutil.copy(pages.ROOT / "scripts/as-root", tmp_path / "scripts")
-    (tmp_path / "scripts/setup.sh").symlink_to("/bin/true")  # The programs are installed already.
-    try:
-        with shell(tmp_path) as workstation:
-            follow(("start/quickstart",), {WORKSTATION: workstation})
-        assert leftovers(tmp_path / ".lab") == []
-    finally:
-        chaos(tmp_path / ".lab", "down")
+    if not is_as_shown() and REPEATED.match(step.command):
+        with suppress(AssertionError):  # The caller reports the difference.
+            wait_until(is_as_shown, max_poll_s=REPEAT_PAUSE_S)
+    return results[-1]
 
 
 @contextmanager
@@ -110,18 +97,3 @@ def machines(directory: Path, label: str, numbers: dict[str, int]) -> Iterator[d
             switch.ip("link", "set", port, "master", "switch")
             shells[name] = stack.enter_context(shell(directory / name, host.name))
         yield shells
-
-
-def test_the_guides_commands_work_as_printed_from_empty_hosts_to_a_replaced_server(
-    tmp_path: Path,
-) -> None:
-    numbers = {name: number for number, name in enumerate(HOSTS, 1)}
-    with machines(tmp_path, "doc", numbers) as shells:
-        follow(GUIDES, shells)
-
-
-def test_a_wg_quick_network_is_migrated_and_rolled_back_with_an_unchanged_phone(
-    tmp_path: Path,
-) -> None:
-    with machines(tmp_path, "wgq", {"ms1": 1, "hub": 10, "phone": 11, "branch": 12}) as shells:
-        follow(("deploy/wg-quick",), shells)
