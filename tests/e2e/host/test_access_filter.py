@@ -30,7 +30,7 @@ from wgmap_agent.host.firewall.access_filter import ANSWERS_PER_S, MAX_UNUSED_SE
 from wgmap_cluster.policy import file
 from wgmap_cluster.policy.access import Access
 
-pytestmark = pytest.mark.netns
+pytestmark = [pytest.mark.netns, pytest.mark.guarantee]
 PORTS = range(52, 56)
 RECEIVER = ModelPeer(1, frozenset(), is_router=True)
 SENDERS = ModelPeer(2, frozenset(), is_router=True), ModelPeer(3, frozenset(), is_router=False)
@@ -181,11 +181,13 @@ def test_a_set_has_exactly_the_ports_of_its_grants(link: Link) -> None:
         "udp/1-52 udp/55-65535": [52, 55],
         "udp/9 udp/53 udp/54": [53, 54],
         "udp/9 udp/40-54 udp/41-42 udp/50-52": [52, 53, 54],
+        "udp/9 udp/52 udp/54-99": [52, 54, 55],
         "udp/* udp/53": [52, 53, 54, 55],
         "tcp/52 udp/53 udp/99 udp/54,reply udp/55,from=10.66.0.3/32": [53],
     }.items():
         link.tables.write({SOURCE: grants}, OWN_PREFIXES)
         assert_arrivals(link, {f"10.66.0.2 10.66.0.1 {port}" for port in ports}, grants)
+        assert "interval" not in link.host.run("nft", "list ruleset"), "see nftables.syntax"
 
 
 def test_no_program_can_change_a_set_of_ports(link: Link) -> None:

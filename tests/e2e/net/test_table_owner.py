@@ -2,14 +2,17 @@
 
 import asyncio
 import re
+import socket
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from ipaddress import ip_network
 from unittest.mock import Mock
 
 import pytest
 
 from support.netns import Namespace, netbed
-from wgmap.net.nftables.syntax import base_chain
+from wgmap.net.nftables.syntax import address_rules, base_chain
 from wgmap.net.nftables.text_rules import OTHER_RULES, Rules, WholeTable, static_map, twinned
 from wgmap_agent.host.firewall.access_filter import BASE_CHAINS, AccessFilter
 
@@ -57,6 +60,28 @@ def test_a_table_beside_another_shares_its_keeper_and_closes_with_it(host: Names
     assert not host.run("nft", "list tables")
 
 
+@pytest.mark.guarantee
+def test_no_packet_misses_its_rule_while_the_table_is_rewritten(host: Namespace) -> None:
+    """With an interval set, most rewrites lose packets on Linux 6.18."""
+    prefixes = [ip_network(each) for each in ("10.0.0.0/8", "127.0.0.0/8", "192.0.2.0/24")]
+    rules = *address_rules("daddr", prefixes, "accept"), "meta l4proto udp counter name lost"
+    text = "counter lost {}\n" + base_chain("guard", "input", 0, *rules, comment=COMMENT)
+    text += twinned("guard")
+
+    def rewrite() -> None:
+        with host.entered(), closing(Rules("ours", "nf_tables")) as table:
+            for _ in range(30):
+                table.write_rules(text)
+
+    with host.entered(), socket.socket(type=socket.SOCK_DGRAM) as own, ThreadPoolExecutor() as pool:
+        own.bind(("127.0.0.1", 0))
+        rewriting = pool.submit(rewrite)
+        while not rewriting.done():
+            own.sendto(b"", own.getsockname())
+        rewriting.result()
+    assert "packets 0 " in host.run("nft", "list counter inet ours lost")
+
+
 def port_map(*elements: str) -> str:
     return RULES + static_map("ports", "inet_service : inet_service", 2, elements)
 
@@ -77,6 +102,7 @@ def test_a_write_replaces_the_elements_of_a_static_map_and_keeps_those_of_a_set(
     assert "4242" in host.run("nft", "list set inet ours kept")
 
 
+@pytest.mark.guarantee
 @pytest.mark.parametrize(
     "change",
     [
@@ -94,6 +120,7 @@ def test_another_programs_change_to_a_static_map_is_repaired(host: Namespace, ch
     assert mapped_ports(host) == {"1 : 10"}
 
 
+@pytest.mark.guarantee
 async def test_a_flush_after_the_keeper_has_ended_is_repaired_before_the_stop(
     host: Namespace,
 ) -> None:

@@ -1,6 +1,7 @@
 """The references are generated from the code, and list every counter that the code uses."""
 
 import ast
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -76,3 +77,10 @@ def test_every_statistic_of_the_replicated_log_is_documented() -> None:
     counted = counted_in(*(ROOT / "cluster/wgmap_cluster/log/raft").glob("*.py"))
     assert "slow_fsyncs" in counted
     check(counted, server.RAFT)
+
+
+def test_no_role_has_an_interval_set() -> None:
+    """``wgmap.net.nftables.syntax`` says why."""
+    rules = (ROOT / "docs/reference/nftables.md").read_text()
+    assert "udp dport { 53, 4342 }" in rules
+    assert not re.findall(r"\{[^{}\n]*[0-9a-f:][/-]\d+(?:,| \}| \.).*|flags.*interval", rules)

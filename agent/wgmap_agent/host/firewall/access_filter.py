@@ -442,14 +442,18 @@ def _matches(
         if scope.protocol != ANY_PROTOCOL:
             is_icmpv6 = scope.protocol == ICMP and destination.version == 6
             match += nftrules.has_protocol(ICMPV6 if is_icmpv6 else scope.protocol)
-        yield match + ports.match(nftrules.load_port(server))
+        for has_port in ports.matches(nftrules.load_port(server)):
+            yield match + has_port
 
 
 def _reply_matches(scope: Scope, ports: PortSet) -> Iterator[bytes]:
     """Yield the nftables matches for replies from the protocol and ports that some grants allow."""
-    has_port = ports.match(nftrules.LOAD_REPLY_SOURCE_PORT)
+    if scope.protocol == ANY_PROTOCOL:
+        yield b""
+        return
     for protocol in (ICMP, ICMPV6) if scope.protocol == ICMP else (scope.protocol,):
-        yield b"" if protocol == ANY_PROTOCOL else nftrules.has_protocol(protocol) + has_port
+        for has_port in ports.matches(nftrules.LOAD_REPLY_SOURCE_PORT):
+            yield nftrules.has_protocol(protocol) + has_port
 
 
 def _destinations(part: IPNetwork | None, own_prefixes: Collection[IPNetwork]) -> list[IPNetwork]:

@@ -1,7 +1,7 @@
 """Grants in the form that the filters of hosts and gateways turn into rules.
 
 Every packet walks its peer's chain. Grants that differ only in their ports therefore form a group,
-which needs one lookup in a set of ports, however many grants it has.
+which needs one lookup for its single ports and narrow ranges, and one rule for each wide range.
 """
 
 from collections import defaultdict

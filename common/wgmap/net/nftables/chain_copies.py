@@ -77,8 +77,6 @@ def _copy_set(connection: Netlink, table: str, name: str, number: int) -> Iterat
     fields: Fields = {key: found[key] for key in _SET_FIELDS if key in found}
     yield Message(NEW_SET, encode(fields | {_SET_ID: number}))
     elements = list(list_elements(connection, table, name))
-    # The kernel lists the bounds of intervals backwards, but needs each start before its end.
-    elements.sort(key=lambda element: (nested(element, 1, 1), not nested(element, 3)))
     for start in range(0, len(elements), MAX_ELEMENTS):
         batch = elements[start : start + MAX_ELEMENTS]
         encoded = b"".join(attribute(1 | NLA_F_NESTED, element) for element in batch)

@@ -39,11 +39,9 @@ from wgmap.net.nftables.nftsets import (
 
 MAX_ELEMENTS = 500  # in one message, whose attribute has at most 64 KiB
 _IS_CONSTANT = 0x02  # flags of a set
-_HAS_INTERVALS = 0x04
 _IS_MAP = 0x08
 _HAS_TIMEOUT = 0x10
 _IS_DYNAMIC = 0x20
-_INTERVAL_END = 1  # NFT_SET_ELEM_INTERVAL_END
 _PORT_TYPE = 13  # nft's number for inet_service
 _PORT_BYTES = 2
 _PRIORITY_TYPE = 23  # nft's number for classid
@@ -150,6 +148,7 @@ class PortRange(NamedTuple):
 
 
 _ALL_PORTS = PortRange(0, 65_535)
+_MAX_LISTED_PORTS = 8  # of a range whose ports become elements of a set
 
 
 def merge_ranges(ranges: Iterable[PortRange]) -> tuple[PortRange, ...]:
@@ -164,36 +163,38 @@ def merge_ranges(ranges: Iterable[PortRange]) -> tuple[PortRange, ...]:
 
 
 class PortSet(NamedTuple):
-    """A constant set of ports: no program can change it while a rule uses it.
+    """Some ports, as a constant set that no program can change, and a few wide ranges.
 
-    A single range stands in the rule itself, because each set makes a table's changes slower.
+    Each wide range needs a rule of its own, because interval sets are not safe (see ``syntax``).
+    So does a lone range, because each set makes a table's changes slower.
     """
 
     name: str
-    ranges: tuple[PortRange, ...]  # from ``merge_ranges``, since the kernel refuses overlaps
+    ranges: tuple[PortRange, ...]  # from ``merge_ranges``
+
+    @property
+    def _in_set(self) -> list[PortRange]:
+        narrow = [each for each in self.ranges if each.high - each.low < _MAX_LISTED_PORTS]
+        return narrow if len(narrow) > 1 else []
 
     def create(self) -> Iterator[Message]:
-        """Return the messages that create and fill the port set; a single range needs none."""
-        if len(self.ranges) == 1:
-            return
-        elements: list[Fields] = []
-        for low, high in self.ranges:
-            elements.append({1: {1: low.to_bytes(_PORT_BYTES)}})
-            if high < _ALL_PORTS.high:  # An interval without an end includes the last port.
-                elements.append({1: {1: (high + 1).to_bytes(_PORT_BYTES)}, 3: _INTERVAL_END})
-        yield _new_set(self.name, {3: _IS_CONSTANT | _HAS_INTERVALS, 4: _PORT_TYPE, 5: _PORT_BYTES})
-        yield from _change_elements(NEW_ELEMENTS, self.name, elements)
+        """Return the messages that create and fill the nftables set, if one is needed."""
+        if ports := [port for low, high in self._in_set for port in range(low, high + 1)]:
+            yield _new_set(self.name, {3: _IS_CONSTANT, 4: _PORT_TYPE, 5: _PORT_BYTES})
+            keys: list[Fields] = [{1: {1: port.to_bytes(_PORT_BYTES)}} for port in ports]
+            yield from _change_elements(NEW_ELEMENTS, self.name, keys)
 
-    def match(self, load_port: bytes) -> bytes:
-        """Return the expressions that load a port and match it against the set.
+    def matches(self, load_port: bytes) -> list[bytes]:
+        """Return alternatives that together match the ports, each with the load of the port.
 
         The set of all ports also matches protocols without ports.
         """
         if self.ranges == (_ALL_PORTS,):
-            return b""
-        if len(self.ranges) == 1:
-            return load_port + in_range(*self.ranges[0])
-        return load_port + expression("lookup", {1: self.name, 2: REGISTER})
+            return [b""]
+        in_set = set(self._in_set)
+        tests = [expression("lookup", {1: self.name, 2: REGISTER})] if in_set else []
+        tests += [in_range(*each) for each in self.ranges if each not in in_set]
+        return [load_port + test for test in tests]
 
 
 class ChainMap(NamedTuple):

@@ -1,11 +1,17 @@
 """Chains, sets and matches in the syntax of the program nft, for ``text_rules.Rules``.
 
 Chains and sets end with a line break, so a table's text is their sum.
+
+No rule may use an interval set, such as ``{ 10.0.0.0/8, 192.0.2.0/24 }`` or ``{ 22, 80-89 }``.
+Linux 6.18 fills a new interval set only some time after its rules have taken effect. Whenever a
+table is written, packets would for milliseconds miss a rule that accepts or drops them.
 """
 
 import ipaddress
 import struct
-from collections.abc import Collection
+from collections import defaultdict
+from collections.abc import Collection, Sequence
+from operator import attrgetter
 from typing import Any
 
 from wgmap.addresses import IPNetwork
@@ -59,14 +65,29 @@ def interfaces(*names: str) -> str:
 
 
 def address_rules(field: str, prefixes: Collection[IPNetwork], verdict: str) -> list[str]:
-    """Return nft rules that match prefixes, one per IP version. ``field`` is "saddr" or "daddr"."""
+    """Return nft rules that match prefixes, one for each IP version and prefix length.
+
+    ``field`` is "saddr" or "daddr". An address matches at most one of the rules.
+    """
     rules = []
     for version, family in FAMILIES.items():
         same_version: list[Any] = [prefix for prefix in prefixes if prefix.version == version]
-        # nft refuses a set whose intervals overlap.
-        if merged := ", ".join(map(str, ipaddress.collapse_addresses(same_version))):
-            rules.append(f"{family} {field} {{ {merged} }} {verdict}")
+        disjoint = ipaddress.collapse_addresses(same_version)
+        by_length = defaultdict[int, list[IPNetwork]](list)
+        # Most packets match one of the widest prefixes, so these come first.
+        for prefix in sorted(disjoint, key=attrgetter("prefixlen")):
+            by_length[prefix.prefixlen].append(prefix)
+        rules += [f"{family} {field} {_one_of(each)} {verdict}" for each in by_length.values()]
     return rules
+
+
+def _one_of(prefixes: Sequence[IPNetwork]) -> str:
+    """Return the match for prefixes of one length, which needs no interval set."""
+    first = prefixes[0]
+    if len(prefixes) == 1:
+        return str(first)
+    listed = "{ " + ", ".join(str(prefix.network_address) for prefix in prefixes) + " }"
+    return listed if first.num_addresses == 1 else f"& {first.netmask} == {listed}"
 
 
 def quoted_rules(field: str, prefixes: Collection[IPNetwork], verdict: str) -> list[str]:
