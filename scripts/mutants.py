@@ -214,7 +214,13 @@ def load_mutants(suite: str) -> list[Mutant]:
     mutants = [Mutant(**row) for row in table["mutant"]]
     match suite:
         case "log":
-            return [Mutant(UNCHANGED), Mutant(UNCHANGED, test="test_defects.py"), *mutants]
+            histories = next(mutant.test for mutant in mutants if "histories" in mutant.name)
+            return [
+                Mutant(UNCHANGED),
+                Mutant(UNCHANGED, test="test_defects.py"),
+                Mutant(f"histories: {UNCHANGED}", test=histories),
+                *mutants,
+            ]
         case "chaos":
             with_checker = [mutant for mutant in mutants if mutant.checker]
             kinds = sorted({kind for mutant in with_checker for kind in mutant.kinds})
