@@ -66,7 +66,7 @@ _MAP_SERVICE = f"udp dport {{ {DNS_PORT}, {LISP_PORT} }}"
 _CONTROL_MODULES = "nf_tables, nft_fwd_netdev and nft_limit"
 _PORTS_MODULES = (
     "nf_tables, nft_ct, nft_limit, and for control.also_port nft_chain_nat, nft_connlimit,"
-    " nft_fib_inet and nft_redir, and for control.tls_port nft_fib_inet"
+    " nft_fib_inet, nft_numgen and nft_redir, and for control.tls_port nft_fib_inet"
 )
 _LOG = Log("interfaces.firewall")
 
@@ -274,7 +274,7 @@ def _second_port_chains(control: ControlSection) -> str:
     """Return the nftables chains that redirect ``also_port``, if set, to the control port."""
     if not control.also_port:
         return ""
-    meters = Meters()
+    meters = Meters(ALL_SECOND_PORT_FLOWS)  # Each flow may have a key of its own.
     limits: list[str] = []
     for source, version, _ in addresses(SITE_PREFIX):
         too_fast = meters.over_refill(f"new_flows{version}", source, SECOND_PORT_FLOWS)

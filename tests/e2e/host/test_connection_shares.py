@@ -1,6 +1,7 @@
 """Per-sender conntrack quotas in a real kernel. Each UDP packet here opens a connection."""
 
 import itertools
+import re
 import socket
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, suppress
@@ -13,6 +14,7 @@ from support.frozen_rates import freeze_rates
 from support.netns import Netbed, netbed
 from support.waiting import TIMEOUT_S
 from wgmap.addresses import Endpoint, IPAddress, IPNetwork, host_prefix
+from wgmap.net.nftables import meters
 from wgmap.net.rawport import build_packet
 from wgmap.net.udp import FAMILIES
 from wgmap_agent.core.types import Kind, StateChange
@@ -84,6 +86,12 @@ class Host:
                 passed += 1
         return passed
 
+    def lists(self, meter: str) -> list[str]:
+        """Return the kernel's lists of connections in the meters whose names begin like this."""
+        table = self.namespace.run("nft", "list table inet wgmap_tun")
+        sets = re.findall(rf"set {meter}\w* {{[^}}]*", table)
+        return re.findall(r"ct count over \d+", "".join(sets))
+
     def _count_arrivals(self) -> int:
         """Count the packets that arrive. The last has an open connection, so no quota drops it."""
         self._send(Endpoint(self.overlay[2], PORT), self.overlay[1], b"end")
@@ -127,12 +135,57 @@ def test_busy_senders_leave_a_reserve_and_all_quotas_fit_the_conntrack_table(hos
 def test_a_host_that_forwards_nothing_has_conntrack_quotas_and_a_reserve(
     host: Host, tmp_path: Path
 ) -> None:
-    host.limit(Limits(total=30, share=10), forwards=False)
+    host.limit(Limits(total=30, share=12), forwards=False)
     passed = [host.flood(sender) for sender in (0, 0, 1, 2, 3, 4, 5)]
-    assert passed == [QUIET + 10, 0, QUIET + 10, QUIET, QUIET, QUIET, 0]
+    assert passed == [12, 0, 12, QUIET, QUIET, QUIET, 0]
     saved = tmp_path / "ruleset"
     saved.write_text("flush ruleset\n" + host.namespace.run("nft", "list ruleset"))
     host.namespace.run("nft", "-f", str(saved))
+
+
+@pytest.mark.parametrize("forwards", [True, False])
+def test_a_quota_that_is_divided_among_short_lists_admits_no_more_and_no_fewer(
+    host: Host, forwards: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(meters, "LIST_LENGTH", 10)
+    host.limit(Limits(total=10_000, share=40), forwards=forwards)
+    # Lists are chosen at random. One stays short of its limit in fewer than one of 10^11 runs.
+    assert sum(host.flood(0) for _ in range(4)) == 40
+    assert len(host.lists("open_connections")) == 4
+
+
+def test_a_quota_of_nat_ports_is_divided_among_short_lists(
+    host: Host, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr(meters, "LIST_LENGTH", 10)
+    host.limit(Limits(total=10_000, share=80))
+    assert sum(host.flood(0, host.internet[1]) for _ in range(2)) == 20
+    assert len(host.lists("open_ports")) == 2
+    saved = tmp_path / "ruleset"
+    saved.write_text("flush ruleset\n" + host.namespace.run("nft", "list ruleset"))
+    host.namespace.run("nft", "-f", str(saved))
+
+
+@pytest.mark.parametrize(("forwards", "tests"), [(True, 2), (False, 1)])
+def test_the_list_that_shows_a_sender_to_be_busy_gets_none_of_its_further_connections(
+    host: Host, forwards: bool, tests: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(meters, "BUSY_S", 3600)
+    host.limit(Limits(total=10_000, share=1_000), forwards=forwards)
+    rules = host.table.read_rules() or ""
+    counting = rules.replace("add @quiet_", 'counter name "listed" add @quiet_')
+    host.table.write_rules("counter listed {}\n" + counting)
+    assert host.flood(0, host.internet[1]) == FLOOD
+    listed = host.namespace.run("nft", "list counter inet wgmap_tun listed")
+    assert f"packets {tests * (QUIET + 1)} " in listed
+
+
+def test_a_sender_whose_busy_mark_expires_gets_no_more_of_the_reserve(host: Host) -> None:
+    host.limit(Limits(total=30, share=12))
+    assert [host.flood(sender) for sender in range(3)] == [12, 12, QUIET]
+    marks = f"marked_connections{host.overlay.version}_12_of_30"
+    host.namespace.run("nft", f"flush set inet wgmap_tun {marks}")
+    assert [host.flood(sender) for sender in (2, 3)] == [0, QUIET]
 
 
 def test_each_sender_gets_a_quota_of_the_nat_ports_for_one_destination(

@@ -457,6 +457,13 @@ async def test_no_flow_of_a_host_is_marked_as_replied_in_conntrack(
     firewall.close()
 
 
+async def test_a_sources_flows_to_the_second_port_are_counted_in_short_lists(site: Site) -> None:
+    firewall = await site.firewall(ControlSection(port=DATA_PORT, also_port=443))
+    rules = site.server.run("nft", "list chain inet wgmap_ports second_port")
+    assert rules.count("numgen random mod 4 ct count over 256 ") == 2  # for each IP version
+    firewall.close()
+
+
 async def test_each_source_has_a_share_of_the_flows_to_the_second_port(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:

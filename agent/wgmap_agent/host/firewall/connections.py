@@ -5,7 +5,8 @@ Each sender has a share (quota). The shares of thousands would not fit the table
 that have more than a few connections also have a common limit, which leaves a reserve for the quiet
 ones. The same holds for the connections to one address in the Internet, which each take a port.
 
-Only the first packet of a connection is checked. Start reading at ``chains``.
+Only the first packet of a connection is checked, at a cost that does not grow with the quotas (see
+``Meters.over_count``). Start reading at ``chains``; every role's quotas are in ``_sender_rules``.
 """
 
 from collections.abc import Collection
@@ -26,7 +27,6 @@ from wgmap.net.nftables.syntax import (
     address_sets,
     base_chain,
     chain,
-    dynamic_set,
 )
 from wgmap_agent.host.firewall import drops, owners
 from wgmap_agent.host.firewall.chains import LAST_PRIORITY
@@ -39,7 +39,6 @@ FOR_DEVICES = Fraction(5, 8)  # A gateway takes this from the part for peers.
 FOR_BUSY_SENDERS = Fraction(2, 3)  # of such a part, and of an exit's ports
 QUIET_CONNECTIONS = 64  # A sender with more is busy.
 USUAL_TABLE_SIZE = 65_536
-BUSY_S = 60  # On a host that forwards nothing, a peer stays busy for this long.
 UNTRACKED_S = 60  # longer than the kernel keeps an unanswered flow
 _IS_FIRST_PACKET = "ct state new ct status & confirmed == 0"
 _PEER = "meta priority"  # holds the sender's number, since nft takes no map's result as a key
@@ -102,27 +101,11 @@ def peer_chains(
 def host_chains(interface: str, maps: Collection[PrefixSet], limits: Limits) -> str:
     """Return the chains that limit each peer's connections to a host that forwards nothing.
 
-    A peer's quota holds for both IP versions together, and may be large. To keep the kernel's
-    lists of counted connections short, the quota is spread over many lists, and a peer that was
-    found busy is not tested for that again for BUSY_S.
+    A peer's quota holds for both IP versions together.
     """
-    total, share = limits
     meters = _meters_for(limits)
-    is_busy = meters.over_count("quiet_peers", _PEER, QUIET_CONNECTIONS)
-    busy = chain(
-        "opened_by_busy_peer",
-        _refuse(meters.over_common_count("peer_connections", _PEER, share)),
-        _refuse(meters.over_common_count("busy_connections", None, int(FOR_BUSY_SENDERS * total))),
-    )
-    numbering = _numbering_chain(
-        maps,
-        _refuse(meters.over_refill("new_connections", _PEER, share)),
-        f"{_PEER} != @busy_peers {is_busy} add @busy_peers {{ {_PEER} }}",
-        f"{_PEER} @busy_peers jump opened_by_busy_peer",
-        _refuse(meters.over_common_count("all_connections", None, total)),
-    )
-    busy_peers = dynamic_set("busy_peers", f"typeof {_PEER}", BUSY_S)
-    return _with_hook(interface, meters, busy_peers, busy, numbering)
+    numbering = _numbering_chain(maps, *_sender_rules("connections", _PEER, limits, meters))
+    return _with_hook(interface, meters, numbering)
 
 
 def _numbering_chain(maps: Collection[PrefixSet], *rules: str) -> str:
@@ -233,30 +216,42 @@ def _sender_chains(
     version = senders.version
     destination = f"{FAMILIES[version]} daddr"
     pair = f"{sender} . {destination}"
-    total, share = limits
-    port_share = min(share, len(EXIT_PORTS)) // 4
-    busy_total = int(FOR_BUSY_SENDERS * total)
+    port_share = min(limits.share, len(EXIT_PORTS)) // 4
     busy_ports = int(FOR_BUSY_SENDERS * len(EXIT_PORTS))
+    mark_busy, is_busy = meters.mark_busy(f"ports{version}", pair, QUIET_CONNECTIONS)
+    ports = f"ports_of_{senders.name}"
     return chain(
-        f"ports_of_{senders.name}",
+        ports,
         *address_rules("daddr", overlay, "return"),
         _refuse(meters.over_refill(f"new_ports{version}", pair, port_share)),
-        _refuse(meters.over_count(f"ports{version}", pair, port_share)),
-        _refuse(
-            meters.over_count(f"quiet_ports{version}", pair, QUIET_CONNECTIONS),
-            meters.over_common_count(f"busy_ports{version}", destination, busy_ports),
-        ),
+        _refuse(meters.over_count(f"open_ports{version}", pair, port_share)),
+        mark_busy,
+        _refuse(is_busy, meters.over_count(f"busy_ports{version}", destination, busy_ports)),
     ) + chain(
         f"opened_by_{senders.name}",
-        _refuse(meters.over_refill(f"new_connections{version}", sender, share)),
-        f"jump ports_of_{senders.name}",
-        _refuse(meters.over_count(f"connections{version}", sender, share)),
-        _refuse(
-            meters.over_count(f"quiet_connections{version}", sender, QUIET_CONNECTIONS),
-            meters.over_common_count("busy_connections", None, busy_total),
-        ),
-        _refuse(meters.over_common_count("all_connections", None, total)),
+        *_sender_rules(f"connections{version}", sender, limits, meters, f"jump {ports}"),
     )
+
+
+def _sender_rules(
+    name: str, sender: str, limits: Limits, meters: Meters, *narrower: str
+) -> list[str]:
+    """Return the rules for the conntrack quotas of one sender, of all busy ones, and of all.
+
+    ``sender`` is the key of the meters, whose names end in ``name``. The rules ``narrower`` run
+    before a connection is counted, so that one which they drop uses up none of these quotas.
+    """
+    total, share = limits
+    busy_total = int(FOR_BUSY_SENDERS * total)
+    mark_busy, is_busy = meters.mark_busy(name, sender, QUIET_CONNECTIONS)
+    return [
+        _refuse(meters.over_refill(f"new_{name}", sender, share)),
+        *narrower,
+        _refuse(meters.over_count(f"open_{name}", sender, share)),
+        mark_busy,
+        _refuse(is_busy, meters.over_count("busy_connections", None, busy_total)),
+        _refuse(meters.over_count("all_connections", None, total)),
+    ]
 
 
 def _refuse(*matches: str) -> str:

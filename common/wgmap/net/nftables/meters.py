@@ -18,8 +18,9 @@ MIN_TIMEOUT_S = 2  # of an idle sender's bucket
 # A sender may open its whole share of connections once in this time. ``ct count`` needs such a
 # limit: it overlooks connections in TIME_WAIT, and older kernels forget refused ones too slowly.
 REFILL_S = 32
-# The kernel walks the whole list of a count for a new connection, so a common limit has many lists.
+# The kernel walks the whole list of a count for a new connection, so a large limit has many lists.
 LIST_LENGTH = 256
+BUSY_S = 60  # A key that had many connections counts as busy for this long.
 
 
 class Rate(NamedTuple):
@@ -155,22 +156,38 @@ class Meters:
         within = rate.excess.replace(" over", "")
         return f"update {self._declare_buckets(name, key, rate)} {{ {key} {within} }}"
 
-    def over_count(self, name: str, key: str, limit: int) -> str:
-        """Return the nft match for more than ``limit`` concurrent connections per ``key``."""
-        name += self._suffix
-        options = f"{_type_of(key)}; size {self._size}; flags dynamic"
-        self._declarations[name] = f"set {name} {{ {options}; }}\n"
-        return f"add @{name} {{ {key} ct count over {limit} }}"
+    def over_count(self, name: str, key: str | None, limit: int) -> str:
+        """Return the nft match for more than ``limit`` concurrent connections per ``key``.
 
-    def over_common_count(self, name: str, key: str | None, limit: int) -> str:
-        """Return the nft match for concurrent connections above a large, shared limit.
+        Without a key, all connections count together. A large limit is divided among several
+        lists, of which each connection joins one at random. The match then begins at about five
+        sixths of the limit, for some connections, and holds for all at the limit.
 
-        Connections are spread at random over several counters, each with a part of the limit, so
-        the match may begin slightly below it.
+        The kernel also lists a connection that matches. So the caller must drop it, or keep the
+        key's further connections away from this match, as ``mark_busy`` does.
         """
         lists = max(1, limit // LIST_LENGTH)
         choice = f"numgen random mod {lists}"
-        return self.over_count(name, f"{key} . {choice}" if key else choice, limit // lists)
+        if key is None:
+            key = choice
+        elif lists > 1:
+            key = f"{key} . {choice}"
+        name += self._suffix
+        options = f"{_type_of(key)}; size {self._size}; flags dynamic"
+        self._declarations[name] = f"set {name} {{ {options}; }}\n"
+        return f"add @{name} {{ {key} ct count over {limit // lists} }}"
+
+    def mark_busy(self, name: str, key: str, quiet: int) -> tuple[str, str]:
+        """Return the nft rule that marks a key as busy, and the match for the marked keys.
+
+        A key is marked for BUSY_S when it has more than ``quiet`` connections. Meanwhile the rule
+        does not count its new connections, so the kernel's list stays short. After that time, only
+        the counted connections that are still open decide whether the key is marked again.
+        """
+        marked = f"marked_{name}{self._suffix}"
+        self._declarations[marked] = dynamic_set(marked, _type_of(key), BUSY_S, self._size)
+        is_over = self.over_count(f"quiet_{name}", key, quiet)
+        return f"{key} != @{marked} {is_over} add @{marked} {{ {key} }}", f"{key} @{marked}"
 
     def over_refill(self, name: str, key: str, share: int) -> str:
         """Return the nft match for new connections above ``share`` per REFILL_S for one ``key``."""

@@ -33,3 +33,14 @@ def test_a_meter_keeps_an_idle_sender_until_its_bucket_is_full(rate: Rate, timeo
     meters = Meters()
     meters.over_rate("senders", "ip saddr", rate)
     assert f"timeout {timeout_s}s;" in meters.declarations()
+
+
+@pytest.mark.parametrize("key", ["ip saddr", None])
+@pytest.mark.parametrize("limit", [4, 511, 512, 1024, 4096, 100_000, 1 << 20])
+def test_a_limit_on_connections_is_divided_among_short_lists(key: str | None, limit: int) -> None:
+    match = Meters().over_count("flows", key, limit)
+    parts = re.search(r"(?:mod (\d+) )?ct count over (\d+)", match)
+    assert parts
+    lists, length = int(parts[1] or 1), int(parts[2])
+    assert length < 512
+    assert 0.99 * limit < lists * length <= limit
