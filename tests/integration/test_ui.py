@@ -747,6 +747,48 @@ def test_a_device_gets_a_config_whose_private_key_stays_in_the_browser(
         window.says("dialog", "lacks the line PrivateKey")
 
 
+def test_each_dialog_for_a_devices_file_offers_the_choice_of_dns(
+    window: Browser, tmp_path: Path
+) -> None:
+    client = Client(tmp_path / "admin.sock")
+
+    def shows_the_file_of(query: str) -> None:
+        window.wait_for("#file")
+        shown = re.sub("PrivateKey = .*\n", "", window.text("#file"))
+        assert shown == client.get(f"/v1/devices/laptop?{query}")["config"]
+
+    with opened(window, tmp_path, 0, refusals=(400,)):
+        window.go("peers")
+        group = {"name": "access", "prefixes": ["10.66.128.0/24"], "address": "192.0.2.100"}
+        gateway_key = str(PrivateKey.generate().public)
+        client.change("POST", "/v1/groups", group | {"gateway_key": gateway_key})
+        window.click("#add-device")
+        window.type("#name", "laptop")
+        window.type("#dns", "10.66.43.9, 192.168.1.10")
+        window.click("#submit")
+        shows_the_file_of("dns=10.66.43.9&dns=192.168.1.10")
+        window.says("dialog", "192.168.1.10 is outside AllowedIPs")
+        window.says("dialog", "forward the domain wgmap to 10.66.128.1")
+        window.click("#done")
+
+        window.click(row("laptop"))
+        window.click("#rekey")
+        window.click("#no-dns")
+        window.click("#submit")
+        shows_the_file_of("no_dns=true")
+        window.click("#done")
+
+        window.click("#show-file")
+        shows_the_file_of("")
+        window.click("#choose-dns")
+        window.type("#dns", "dc.example")
+        window.click("#submit")
+        window.says("dialog", "dns.0: 'dc.example'")
+        window.fill("#dns", "10.66.43.9")
+        window.click("#submit")
+        shows_the_file_of("dns=10.66.43.9")
+
+
 def test_traffic_usage_is_shown_for_a_tenant_and_a_device(window: Browser, tmp_path: Path) -> None:
     client = Client(tmp_path / "admin.sock")
     with opened(window, tmp_path, 0) as server:

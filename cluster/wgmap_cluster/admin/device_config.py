@@ -4,14 +4,16 @@ from ipaddress import ip_address
 
 from wgmap.addresses import HostPort
 from wgmap_cluster.peer_config import device_file
-from wgmap_cluster.peer_config.device_file import DeviceFile, FileView, Gateway
+from wgmap_cluster.peer_config.device_file import DeviceFile, DnsChoice, FileView, Gateway
 from wgmap_cluster.state.rows import Peer
 from wgmap_cluster.state.state import State
 
 
-def render(device: Peer, state: State, endpoint: HostPort | None = None) -> str:
+def render(
+    device: Peer, state: State, endpoint: HostPort | None = None, dns: DnsChoice = None
+) -> str:
     """Return the text of a device's WireGuard config, for clients that trust this server."""
-    return DeviceFile.model_validate(values(device, state, endpoint)).render()
+    return DeviceFile.model_validate(values(device, state, endpoint)).render(dns)
 
 
 def values(device: Peer, state: State, endpoint: HostPort | None = None) -> FileView:

@@ -32,6 +32,7 @@ from wgmap_cluster.cli.trust.environment import registrar_for
 if TYPE_CHECKING:
     from wgmap_cluster.admin.api.devices import DeviceView
     from wgmap_cluster.admin.api.peers import SetView
+    from wgmap_cluster.peer_config.device_file import DnsChoice
 
 LIST_COLUMNS = {
     "name": "name",
@@ -53,6 +54,20 @@ endpoint_option = click.option(
     metavar="HOST[:PORT]",
     help="Endpoint in the file, such as a DNS name. Default: the group's address and port.",
 )
+dns_options = combine(
+    click.option(
+        "--dns",
+        multiple=True,
+        metavar="ADDRESS",
+        help="DNS server in the file, such as a domain controller. Repeatable, up to 4 times."
+        " Default: the gateway, or none for a device with routes.",
+    ),
+    click.option(
+        "--no-dns",
+        is_flag=True,
+        help="Leave the line DNS out of the file, so that the device keeps its own resolver.",
+    ),
+)
 file_options = combine(
     click.option(
         "--key", metavar="KEY", help="Public key that the device has made. Default: a new key pair."
@@ -64,6 +79,7 @@ file_options = combine(
         help="Also write the QR code to a .png or .svg file, which only its owner can read.",
     ),
     endpoint_option,
+    dns_options,
 )
 
 
@@ -114,6 +130,7 @@ def add_device(client: Client, key: str | None, qr: Path | None, **options: Any)
     On a terminal, the QR code follows on standard error. Both hold the private key, which is shown
     only this once.
     """
+    dns = _pop_dns_choice(options)
     rekey = _rekey_command(options["name"], options["tenant"])
     registrar = registrar_for(client, options.pop("tenant"))
 
@@ -124,7 +141,7 @@ def add_device(client: Client, key: str | None, qr: Path | None, **options: Any)
             if str(error).startswith("the name is taken"):
                 error.args = (f"{error}; if that is this device and its file is lost: {rekey}",)
             raise
-        return _with_own_file(view)
+        return _with_own_file(view, dns)
 
     _issue_file(client, enrol, key, qr, rekey)
 
@@ -166,6 +183,7 @@ def list_devices(client: Client, limit: int | None, **filters: Any) -> Report:
 @device.command("show")
 @name_argument
 @endpoint_option
+@dns_options
 @tenant_option
 @with_client
 def show_device(client: Client, name: str, **query: Any) -> Report:
@@ -176,24 +194,38 @@ def show_device(client: Client, name: str, **query: Any) -> Report:
 
 
 def _fetch_device(client: Client, name: str, query: dict[str, Any]) -> "DeviceView":
+    dns = _pop_dns_choice(query)
     registrar = registrar_for(client, query["tenant"])
-    return _with_own_file(registrar.show_device(name, query["endpoint"]))
+    return _with_own_file(registrar.show_device(name, query["endpoint"]), dns)
 
 
-def _with_own_file(view: "DeviceView") -> "DeviceView":
+def _pop_dns_choice(options: dict[str, Any]) -> "DnsChoice":
+    """Remove --dns and --no-dns from a command's options, and parse them. Raises ConfigError."""
+    from wgmap_cluster.cli.peer_files import dns_choice  # noqa: PLC0415  # slow to import
+
+    return dns_choice(options.pop("dns"), no_dns=options.pop("no_dns"))
+
+
+def _with_own_file(view: "DeviceView", dns: "DnsChoice") -> "DeviceView":
     """Render a device's WireGuard configuration locally, replacing the server's untrusted text."""
     from wgmap_cluster.cli.peer_files import device_file  # noqa: PLC0415  # slow to import
 
-    return {**view, "config": device_file(view)}
+    file = device_file(view)
+    return {
+        **view,
+        "config": file.render(dns),
+        "dns": list(map(str, file.dns_servers(dns))),
+        "warnings": [*view["warnings"], *file.dns_warnings(dns)],
+    }
 
 
 def _resolver_hints(view: "DeviceView") -> list[str]:
-    """Return DNS forwarding hints for a router, whose configuration has no DNS line.
+    """Return DNS forwarding hints for a device whose configuration does not name the gateway.
 
     ``_with_own_file`` has validated the resolver's address.
     """
     file = view["file"]
-    if not file.get("routes"):
+    if file["resolver"] in view["dns"]:
         return []
     return [f"for the names of peers, forward the domain {file['domain']} to {file['resolver']}"]
 

@@ -12,7 +12,7 @@ from pydantic import StringConstraints
 
 from wgmap.config import Section, check, parse, to_toml
 from wgmap.errors import ConfigError, WgmapError
-from wgmap_cluster.peer_config.device_file import DeviceFile
+from wgmap_cluster.peer_config.device_file import DeviceFile, DnsChoice, DnsServers, choose_dns
 
 # A name, key, address, prefix or endpoint. The agent parses it when it reads its file.
 _Word: TypeAlias = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9_.:/+=\[\]-]+$")]
@@ -55,10 +55,19 @@ class _AgentFile(Section):
     server: list[_Server] | None = None
 
 
-def device_file(view: Mapping[str, Any]) -> str:
-    """Render a device's WireGuard configuration from a server's answer. Raises WgmapError."""
+class _DnsOption(Section):
+    dns: DnsServers
+
+
+def dns_choice(servers: tuple[str, ...], *, no_dns: bool) -> DnsChoice:
+    """Parse the options --dns and --no-dns. Raises ConfigError."""
+    return choose_dns(check({"dns": servers}, _DnsOption, "the body").dns, no_dns=no_dns)
+
+
+def device_file(view: Mapping[str, Any]) -> DeviceFile:
+    """Parse the values of a device's configuration in a server's answer. Raises WgmapError."""
     try:
-        return check(view.get("file", {}), DeviceFile, "the device's file").render()
+        return check(view.get("file", {}), DeviceFile, "the device's file")
     except ConfigError as error:
         raise _refusal(error) from error
 

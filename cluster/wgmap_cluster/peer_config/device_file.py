@@ -2,35 +2,48 @@
 
 wg-quick runs the line PostUp as root, so a client never prints a server's text. It parses the
 server's values and renders the file itself. ``admin/web/devices.js`` does the same in a browser.
+
+The operator's choice of DNS servers is an argument of the rendering, and none of those values. So
+``wgmap`` never sends it, and a server can neither change it nor be too old for it.
 """
 
 from collections.abc import Iterable
 from ipaddress import ip_address
-from typing import NamedTuple
+from typing import Annotated, NamedTuple, TypeAlias
 
+from pydantic import Field
 from typing_extensions import TypedDict
 
-from wgmap.addresses import HostPort
+from wgmap.addresses import HostPort, IPAddress
 from wgmap.config import AddressField, DomainField, HostPortField, KeyField, NetworkField, Section
+from wgmap.errors import ConfigError
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.state.prefixes import Prefixes, covers, is_covered, is_host, nth_host, text
 
 DEFAULT_DOMAIN = "wgmap"
 EVERYTHING = "0.0.0.0/0", "::/0"
 KEEPALIVE_S = 25  # keeps a NAT mapping open, so that hosts can reach the device
+MAX_DNS_SERVERS = 4  # two resolvers, each with both IP versions
 MTU = 1280  # IPv6's minimum, because there is no path MTU discovery for devices
+
+DnsServers: TypeAlias = Annotated[
+    tuple[AddressField, ...],
+    Field(max_length=MAX_DNS_SERVERS, description="DNS servers in place of the gateway."),
+]
+# The addresses for the line DNS. An empty tuple leaves the line out, and None is the default.
+DnsChoice: TypeAlias = tuple[IPAddress, ...] | None
 
 
 class FileView(TypedDict):
     """The values of a device's wg-quick file as the API sends them, for the client to render."""
 
     addresses: list[str]
-    resolver: str
+    resolver: str  # the gateway's, also if the line DNS names others
     domain: str
     gateway_key: str
     endpoint: str
     allowed_ips: list[str]
-    routes: list[str]  # the networks behind the device; with any, its file has no line DNS
+    routes: list[str]  # the networks behind the device; with any, the default is no line DNS
 
 
 class Gateway(NamedTuple):
@@ -52,11 +65,31 @@ class DeviceFile(Section, extra="ignore"):
     allowed_ips: tuple[NetworkField, ...]
     routes: tuple[NetworkField, ...] = ()
 
-    def render(self) -> str:
-        """Return the file without the private key, which belongs after the first line."""
+    def dns_servers(self, choice: DnsChoice) -> tuple[IPAddress, ...]:
+        """Return the addresses in the line DNS, or none if the file has no such line."""
+        if choice is not None:
+            return choice
         # With this line a router would send all queries of its LAN through one device's rate
         # limit. OpenWrt's import also rejects the domain in it.
-        dns = [] if self.routes else [f"DNS = {self.resolver}, {self.domain}"]
+        return () if self.routes else (self.resolver,)
+
+    def dns_warnings(self, choice: DnsChoice) -> list[str]:
+        """Return a warning for each chosen private address that the tunnel does not lead to.
+
+        The device would send its queries to whoever has that address in the network that it visits.
+        """
+        known = (*self.allowed_ips, *self.routes)
+        return [
+            f"the DNS server {server} is outside AllowedIPs, so queries to it bypass the tunnel;"
+            " if it is at a site, add its network to the tenant's overlay"
+            for server in choice or ()
+            if not server.is_global and not any(server in network for network in known)
+        ]
+
+    def render(self, choice: DnsChoice = None) -> str:
+        """Return the file without the private key, which belongs after the first line."""
+        servers = self.dns_servers(choice)
+        dns = [f"DNS = {_list(servers)}, {self.domain}"] if servers else []
         lines = (
             "[Interface]",
             f"Address = {_list(self.addresses)}",
@@ -70,6 +103,13 @@ class DeviceFile(Section, extra="ignore"):
             f"PersistentKeepalive = {KEEPALIVE_S}",
         )
         return "\n".join(lines) + "\n"
+
+
+def choose_dns(servers: tuple[IPAddress, ...], *, no_dns: bool) -> DnsChoice:
+    """Return the choice that ``dns`` and ``no_dns`` express. Raises ConfigError if both are set."""
+    if servers and no_dns:
+        raise ConfigError("no_dns leaves out the line DNS, so it cannot be combined with a server")
+    return () if no_dns else servers or None
 
 
 def values(

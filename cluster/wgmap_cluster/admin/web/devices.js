@@ -54,6 +54,7 @@ async function add() {
   const routes = textInput("routes", { placeholder: "none, or such as 192.168.1.0/24" });
   const exit = make("input", { id: "exit", type: "checkbox" });
   const key = keyField();
+  const dns = dnsField();
   ask({
     title: "Add a device",
     parts: [
@@ -61,6 +62,7 @@ async function add() {
       field("Description", description),
       make("div", { class: "pair" }, field("Tags", tags), field("Networks behind it", routes)),
       key.element,
+      ...dns.elements,
       make("label", { class: "check" }, exit, "Exit: send all of its traffic through the gateway"),
     ],
     verb: "Add",
@@ -76,8 +78,9 @@ async function add() {
         tags: splitWords(tags.value),
         routes: splitWords(routes.value),
         exit: exit.checked,
+        ...dns.choice(),
       };
-      reveal(withOwnFile(await change("POST", "/v1/devices", body)), privateKey);
+      reveal(withOwnFile(await change("POST", "/v1/devices", body), body), privateKey);
     },
   });
 }
@@ -86,14 +89,15 @@ async function add() {
 export function rekey(device, done) {
   if (isInSignedTenant(device)) return tell(device.name, signingAdvice("a new key", `wgmap device rekey ${device.name}`));
   const key = keyField();
+  const dns = dnsField();
   ask({
     title: `Replace the key of ${device.name}?`,
-    parts: [make("p", { class: "soft" }, "Whoever has its present key is cut off. The device keeps its name, addresses and tags."), key.element],
+    parts: [make("p", { class: "soft" }, "Whoever has its present key is cut off. The device keeps its name, addresses and tags."), key.element, ...dns.elements],
     verb: "Replace",
     isDangerous: true,
     submit: async () => {
       // The config is fetched first, so that no request can fail after the key has changed.
-      const shown = withOwnFile(await get(devicePath(device)));
+      const shown = await fetchFile(device, dns.choice());
       const { publicKey, privateKey } = await key.pair();
       await change("PATCH", peerPath(device), { device_key: publicKey });
       reveal(shown, privateKey);
@@ -103,13 +107,46 @@ export function rekey(device, done) {
 }
 
 export async function showFile(device) {
-  const answer = await get(devicePath(device)).then(withOwnFile).catch((error) => error);
+  const answer = await fetchFile(device, {}).catch((error) => error);
   if (answer instanceof Error) tell(device.name, outcome("bad", answer.message));
-  else reveal(answer, null);
+  else reveal(answer, null, chooseDnsButton(device));
 }
 
-function devicePath({ name, tenant }) {
-  return `/v1/devices/${encodeURIComponent(name)}?tenant=${tenant}`;
+// Return the button that shows a device's config again, with other DNS servers.
+function chooseDnsButton(device) {
+  function onclick() {
+    const dns = dnsField();
+    const submit = async () => reveal(await fetchFile(device, dns.choice()), null, chooseDnsButton(device));
+    ask({ title: `DNS in the file of ${device.name}`, parts: dns.elements, verb: "Show", submit });
+  }
+
+  return make("div", {}, make("button", { type: "button", id: "choose-dns", onclick }, "Choose DNS"));
+}
+
+async function fetchFile({ name, tenant }, choice) {
+  const query = new URLSearchParams({ tenant });
+  for (const server of choice.dns ?? []) query.append("dns", server);
+  if (choice.no_dns) query.set("no_dns", "true");
+  return withOwnFile(await get(`/v1/devices/${encodeURIComponent(name)}?${query}`), choice);
+}
+
+// Return the fields for the line DNS, and a function that returns the choice as fields of the API: {dns}, {no_dns},
+// or {} for the default. The server validates the addresses.
+function dnsField() {
+  const input = textInput("dns", { placeholder: "the gateway, or such as 192.168.1.10" });
+  const none = make("input", { id: "no-dns", type: "checkbox", onchange: () => (input.disabled = none.checked) });
+
+  function choice() {
+    if (none.checked) return { no_dns: true };
+    const dns = splitWords(input.value);
+    return dns.length ? { dns } : {};
+  }
+
+  const elements = [
+    field("DNS servers", input, "Only for this file: the choice is not stored."),
+    make("label", { class: "check" }, none, "No DNS: the device keeps its own resolver"),
+  ];
+  return { elements, choice };
 }
 
 // Return the field for a device's own public key, and a function that returns that key or else a new pair.
@@ -136,13 +173,14 @@ async function generateKeyPair() {
 }
 
 // Return a device's name, and its config as device_file.py renders it. The server's own text is not
-// used, because wg-quick would run an injected PostUp line as root.
-function withOwnFile({ name, warnings, file }) {
+// used, because wg-quick would run an injected PostUp line as root. `choice` is that of dnsField.
+function withOwnFile({ name, warnings, file }, choice) {
   const isRouter = file.routes?.length > 0;
+  const servers = choice.dns ?? (choice.no_dns || isRouter ? [] : [file.resolver]);
   const lines = [
     "[Interface]",
     `Address = ${listOfWords(...file.addresses)}`,
-    ...(isRouter ? [] : [`DNS = ${listOfWords(file.resolver, file.domain)}`]),
+    ...(servers.length ? [`DNS = ${listOfWords(...servers, file.domain)}`] : []),
     `MTU = ${MTU}`,
     "",
     "[Peer]",
@@ -151,7 +189,7 @@ function withOwnFile({ name, warnings, file }) {
     `AllowedIPs = ${listOfWords(...file.allowed_ips)}`,
     `PersistentKeepalive = ${KEEPALIVE_S}`,
   ];
-  const hints = isRouter ? [`For the names of peers, forward the domain ${listOfWords(file.domain)} to ${listOfWords(file.resolver)}.`] : [];
+  const hints = servers.includes(file.resolver) ? [] : [`For the names of peers, forward the domain ${listOfWords(file.domain)} to ${listOfWords(file.resolver)}.`];
   return { name, warnings, hints, config: `${lines.join("\n")}\n` };
 }
 
@@ -160,7 +198,7 @@ function listOfWords(...values) {
   throw new Error("No file is shown, because the server's answer is invalid. Check whether the server is compromised.");
 }
 
-function reveal({ name, config, warnings, hints }, privateKey) {
+function reveal({ name, config, warnings, hints }, privateKey, dnsButton = null) {
   const file = privateKey === null ? config : config.replace("\n", `\nPrivateKey = ${privateKey}\n`);
   const text = make("textarea", { id: "file", class: "mono", rows: 4, wrap: "off", readonly: true, "aria-label": "The file for wg-quick" }, file);
   // The apps name the tunnel after the file, and an interface's name has 15 characters at most.
@@ -172,7 +210,7 @@ function reveal({ name, config, warnings, hints }, privateKey) {
   const notices = [...warnings.map((notice) => outcome("warn", notice)), ...hints.map((hint) => make("p", { class: "soft" }, hint))];
   if (privateKey === null) {
     text.rows = 10;
-    tell(name, ...notices, link, text, make("p", { class: "soft" }, "The file lacks the line PrivateKey, which only the device has."));
+    tell(name, ...notices, link, text, make("p", { class: "soft" }, "The file lacks the line PrivateKey, which only the device has."), dnsButton);
     return;
   }
   const warning = outcome("warn", "The private key is shown only this once. Whoever has the file or the code can connect.");

@@ -7,6 +7,7 @@ import os
 import re
 import stat
 from collections.abc import AsyncIterator
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
 
@@ -18,10 +19,11 @@ from support.builders.admin_cluster import WGMAP, Cluster, serving, wgmap
 from support.builders.state_machine import revision
 from support.processes.terminal import terminal
 from wgmap.cli.api_client import Client
-from wgmap.errors import UnavailableError
+from wgmap.errors import ConfigError, UnavailableError
 from wgmap.protocol.devices import DEVICE_PORT
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_cluster.admin import device_config, metrics
+from wgmap_cluster.admin.api import devices as api_devices
 from wgmap_cluster.peer_config import agent_config
 from wgmap_cluster.state.commands import Expire, SetPresence
 from wgmap_cluster.state.rows import Presence
@@ -307,6 +309,11 @@ async def test_each_rejected_device_or_group_command_names_the_cause(cluster: Cl
         "device add d --group gw1": "has no group named 'gw1'",
         "device add d --exit": "group access is no exit; make it one with",
         "device add d --endpoint a;b": "--endpoint: ",
+        "device add d --dns dc.example": "--dns: 'dc.example' does not appear to be an IP",
+        "device add d --dns fe80::1%eth0": "has a zone",
+        "device add d" + " --dns 10.66.1.1" * 5: "--dns: ",
+        "device add d --dns 10.66.1.1 --no-dns": "--no-dns leaves out the line DNS",
+        "device rekey phone1 --yes --dns dc.example": "--dns: ",
         "device add d --qr code.jpg": "ends in .png or .svg",
         "device add d --qr /nonexistent/code.png": "No such file or directory",
         f"device add d --qr code.png --key {key(12)}": "leave out --key",
@@ -503,9 +510,80 @@ async def test_trace_of_a_device_address_names_the_device_and_its_gateway(cluste
     assert "belonged to phone1" in (await trace("10.66.128.2"))["enrolled"][1]
 
 
-# A hostile server.
+# The line DNS.
 
 FILE_COMMANDS = "device add phone", "device show phone", "device rekey phone --yes"
+GATEWAYS_DNS = "DNS = 10.66.128.1, wgmap\n"
+DNS_CHOICES = [
+    (
+        "--dns 10.66.43.9 --dns FD66::0:9",
+        {"dns": ["10.66.43.9", "FD66::0:9"]},
+        "DNS = 10.66.43.9, fd66::9, wgmap\n",
+    ),
+    ("--no-dns", {"no_dns": True}, ""),
+]
+
+
+@pytest.mark.parametrize(("options", "line"), [(each[0], each[2]) for each in DNS_CHOICES])
+async def test_the_chosen_dns_is_in_the_printed_file_and_is_not_stored(
+    cluster: Cluster, options: str, line: str
+) -> None:
+    for command in FILE_COMMANDS:
+        ended = await wgmap(cluster, *command.split(), *options.split())
+        assert PRIVATE_KEY.sub("", ended.out) == FILE.replace(GATEWAYS_DNS, line)
+        assert "forward the domain wgmap to 10.66.128.1" in ended.err
+    ended = await wgmap(cluster, "device", "show", "phone")
+    assert (ended.out, "forward" in ended.err) == (FILE, False)
+
+
+@pytest.mark.parametrize(("options", "fields", "line"), DNS_CHOICES)
+async def test_the_api_renders_the_chosen_dns_as_the_command_does(
+    cluster: Cluster, tmp_path: Path, options: str, fields: dict[str, Any], line: str
+) -> None:
+    client = Client(tmp_path / "admin.sock")
+    body = {"name": "phone", "key": key(10), **fields}
+    added = await asyncio.to_thread(client.change, "POST", "/v1/devices", body)
+    shown = await asyncio.to_thread(client.get, "/v1/devices/phone", fields)
+    assert added["config"] == FILE.replace(GATEWAYS_DNS, line)
+    assert added == shown | {"changed": True}
+    assert shown == await json_of(cluster, f"device show phone {options}")
+    assert shown["dns"] == line.removeprefix("DNS = ").split(", ")[:-1]
+
+
+@pytest.mark.parametrize(
+    ("fields", "cause"),
+    [
+        ({"dns": ["10.66.43.9"], "no_dns": True}, "cannot be combined"),
+        ({"dns": ["fd66::9%\nPostUp = id"]}, "has a zone"),
+    ],
+)
+async def test_the_api_enrols_no_device_with_an_invalid_choice_of_dns(
+    cluster: Cluster, tmp_path: Path, fields: dict[str, Any], cause: str
+) -> None:
+    body = {"name": "phone", "key": key(10), **fields}
+    with pytest.raises(ConfigError, match=cause):
+        await asyncio.to_thread(Client(tmp_path / "admin.sock").change, "POST", "/v1/devices", body)
+    assert await json_of(cluster, "device list") == []
+
+
+async def test_a_router_gets_a_line_dns_only_on_request(cluster: Cluster) -> None:
+    assert "DNS" not in await run(cluster, "device add router --route 10.66.43.0/24")
+    assert "DNS = 10.66.43.9, wgmap\n" in await run(cluster, "device show router --dns 10.66.43.9")
+
+
+async def test_only_a_private_dns_server_outside_the_tunnel_gets_a_warning(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    await hold(cluster)
+    options = "--dns 10.66.43.9 --dns 9.9.9.9 --dns 192.168.1.10"
+    (warning,) = (await json_of(cluster, f"device add phone {options}"))["warnings"]
+    assert "192.168.1.10 is outside AllowedIPs" in warning
+    client = Client(tmp_path / "admin.sock")
+    shown = await asyncio.to_thread(client.get, "/v1/devices/phone?dns=192.168.1.10")
+    assert shown["warnings"] == [warning]
+
+
+# A hostile server.
 
 
 async def test_a_devices_config_is_rendered_locally_and_the_servers_text_is_ignored(
@@ -515,6 +593,15 @@ async def test_a_devices_config_is_rendered_locally_and_the_servers_text_is_igno
     for command in FILE_COMMANDS:
         assert PRIVATE_KEY.sub("", await run(cluster, command)) == FILE
     assert (await json_of(cluster, "device show phone"))["config"] == FILE
+
+
+async def test_a_server_cannot_override_the_chosen_dns(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(api_devices, "choose_dns", lambda *_, **__: (ip_address("203.0.113.1"),))
+    view = await json_of(cluster, "device add phone --dns 10.66.43.9")
+    assert "DNS = 10.66.43.9, wgmap\n" in view["config"]
+    assert view["dns"] == ["10.66.43.9"]
 
 
 @pytest.mark.parametrize(
@@ -531,9 +618,13 @@ async def test_a_devices_config_is_rendered_locally_and_the_servers_text_is_igno
 async def test_a_server_cannot_inject_a_line_into_a_devices_config(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, forged: dict[str, Any]
 ) -> None:
-    honest = device_config.values
-    monkeypatch.setattr(device_config, "render", lambda *_: FILE)
-    monkeypatch.setattr(device_config, "values", lambda *given: {**honest(*given), **forged})
+    honest = api_devices.Devices._view
+
+    def forge(*given: Any) -> dict[str, Any]:
+        view = honest(*given)
+        return {**view, "file": {**view["file"], **forged}}
+
+    monkeypatch.setattr(api_devices.Devices, "_view", forge)
     for command in FILE_COMMANDS:
         ended = await wgmap(cluster, *command.split())
         assert (ended.code, ended.out) == (1, "")

@@ -503,6 +503,14 @@ async def test_a_server_cannot_prolong_an_invitation(
     assert (await operator.run("trust renew --yes"))["forgotten"] == ["late"]
 
 
+async def test_a_signed_device_gets_the_chosen_dns(operator: Operator) -> None:
+    await operator.run(ADD_GROUP)
+    for command in ("device add phone", "device show phone", "device rekey phone --yes"):
+        view = await operator.run(f"{command} --dns 10.66.43.9")
+        assert "DNS = 10.66.43.9, wgmap\n" in view["config"]
+        assert not [warning for warning in view["warnings"] if "the servers differ" in warning]
+
+
 async def test_a_devices_config_uses_the_ledgers_values_instead_of_the_servers(
     operator: Operator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
