@@ -2,6 +2,9 @@
 
 Each command sees the rows of the commands before it. A command that is refused, or that meets a
 bug, adds no row and affects no other.
+
+Only here is the size of a command's rows known, because rules and events add rows to those of its
+handler. A command that works in steps is halved until its rows fit; any other is refused.
 """
 
 import traceback
@@ -73,7 +76,7 @@ def _decide_or_refuse(
     transaction: Transaction, data: bytes, outdated: OutdatedServers
 ) -> _Decision:
     try:
-        return _decide(transaction, data, outdated)
+        return _decide(transaction, commands.decode(data), data[0], outdated)
     except RefusedError as error:
         return _Decision(error.refused)
     except commands.CommandError as error:
@@ -88,9 +91,13 @@ def _decide_or_refuse(
         return _Decision(Refused(Reason.BUG, type(error).__name__))
 
 
-def _decide(transaction: Transaction, data: bytes, outdated: OutdatedServers) -> _Decision:
+def _decide(
+    transaction: Transaction,
+    command: commands.Command,
+    command_version: int,
+    outdated: OutdatedServers,
+) -> _Decision:
     """Run one command in a transaction, and check that every server can read its rows."""
-    command = commands.decode(data)
     applied = decide(transaction.state, command)
     if not applied.rows:
         return _Decision(Done(applied.subjects))
@@ -100,11 +107,15 @@ def _decide(transaction: Transaction, data: bytes, outdated: OutdatedServers) ->
     events.store(transaction, command, applied.rows)
     rows = transaction.rows[first:]
     version = commands.version_of_rows(rows)
-    if names := outdated(max(version, data[0])):
+    if names := outdated(max(version, command_version)):
         raise RefusedError(Reason.NEEDS_UPGRADE, f"upgrade {', '.join(names)}")
     packed_rows = msgspec.msgpack.encode(rows)
     if len(packed_rows) > MAX_RESULT_BYTES:
-        raise RefusedError(Reason.LIMIT, "changes for one entry of the log; split the request")
+        smaller = command.halved()
+        if smaller is None:
+            raise RefusedError(Reason.LIMIT, "changes for one entry of the log; split the request")
+        transaction.roll_back(first)
+        return _decide(transaction, smaller, command_version, outdated)
     # Only decoding checks the fields, and a bad one would stop all servers.
     try:
         unpack(packed_rows)

@@ -4,7 +4,9 @@ from collections.abc import Sequence
 from typing import NoReturn
 
 import pytest
+from msgspec.structs import replace
 
+from support.builders.groups import GATEWAY, add, device, group
 from support.builders.state_image import image
 from support.builders.state_machine import (
     ORIGIN,
@@ -103,6 +105,41 @@ def test_a_command_with_too_many_rows_is_refused(monkeypatch: pytest.MonkeyPatch
     driver = Driver()
     monkeypatch.setattr(evaluation, "MAX_RESULT_BYTES", 100)
     assert driver.refused(enrol("a1", 1, PREFIX)) is Reason.LIMIT
+
+
+def test_a_step_of_a_tenants_deletion_shrinks_until_the_rows_of_its_groups_fit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A step that deletes a site's router also rewrites the group, which may have a large row."""
+    driver = Driver()
+    driver.done(set_tenant(7, "10.66.0.0/15"))
+    tags = tuple(f"{number:063}" for number in range(32))
+    for number in range(8):
+        settings = replace(GATEWAY, gateway_key=key(900 + number))
+        plain = group(f"g{number}", f"10.66.{number}.0/24", settings=settings, tenant=7)
+        driver.done(add(replace(plain, spec=replace(plain.spec, tags=tags))))
+        site = f"10.67.{number}.0/24"
+        driver.done(add(device(f"d{number}", 10 + number, site, of=2 * number + 1, tenant=7)))
+    driver.done(commands.SuspendTenant(7, True, ORIGIN))
+    monkeypatch.setattr(evaluation, "MAX_RESULT_BYTES", 6000)  # Two groups fit, and four do not.
+    state = driver.machine.state
+    step = commands.DeleteTenant(7, ORIGIN, with_peers=True, max_rows=8)
+
+    driver.done(step)
+    assert len(state.peers) == 14
+    assert sum(len(peer.spec.sites) for peer in state.peers.values()) == 6
+    for _ in range(14):
+        if state.tenant(7):
+            driver.done(step)
+    assert state.tenant(7) is None
+    assert not state.peers
+
+
+def test_a_step_that_cannot_shrink_further_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    driver = Driver()
+    driver.done(set_tenant(7))
+    monkeypatch.setattr(evaluation, "MAX_RESULT_BYTES", 1)
+    assert driver.refused(commands.DeleteTenant(7, ORIGIN)) is Reason.LIMIT
 
 
 def test_a_log_entry_with_a_stale_base_is_skipped_even_after_a_snapshot() -> None:
