@@ -9,6 +9,7 @@ from wgmap_cluster.state import cluster_keys, commands
 from wgmap_cluster.state.audit import record
 from wgmap_cluster.state.commands import MAX_SERVERS, Applied, Reason, RefusedError
 from wgmap_cluster.state.invitations import require_open
+from wgmap_cluster.state.key_owners import owners_of_key
 from wgmap_cluster.state.rows import Server, tombstone
 from wgmap_cluster.state.state import State
 
@@ -62,9 +63,8 @@ def join_server(state: State, command: commands.JoinServer) -> Applied:
         mesh_address=mesh_address,
         control_address=control_address,
     )
-    if owner := _owner_of_keys(state, {new.control_key, new.mesh_key}):
-        advice = "delete the *.key files in this machine's state directory"
-        raise RefusedError(Reason.KEY_TAKEN, f"by {owner}; {advice}")
+    _check_key_is_free(state, new.control_key)
+    _check_key_is_free(state, new.mesh_key)
     check_servers((*state.servers.values(), new))
     if number := state.addresses.get(new.control_address):
         raise RefusedError(Reason.ADDRESS_TAKEN, f"by peer {state.peers[number].name}")
@@ -73,13 +73,15 @@ def join_server(state: State, command: commands.JoinServer) -> Applied:
     return Applied((new, replace(invitation, joined=1, last=name), *audit_rows))
 
 
-def _owner_of_keys(state: State, keys: set[bytes]) -> str:
-    """Describe the server or peer that has one of these keys, or return ""."""
-    for name, server in sorted(state.servers.items()):
-        if keys & {server.control_key, server.mesh_key}:
-            return f"server {name}"
-    numbers = sorted(state.keys[key] for key in keys if key in state.keys)
-    return f"peer {state.peers[numbers[0]].name}" if numbers else ""
+def _check_key_is_free(state: State, key: bytes) -> None:
+    """Raise RefusedError if a joining server's key belongs to another server or to a peer."""
+    owner = next(owners_of_key(state, key), None)
+    key_files = "the *.key files in this machine's state directory"
+    if isinstance(owner, Server):
+        raise RefusedError(Reason.KEY_TAKEN, f"by server {owner.name}; delete {key_files}")
+    if owner is not None:
+        peer = f"{owner.spec.kind} {owner.name} of tenant {state.tenant_label(owner.tenant)}"
+        raise RefusedError(Reason.KEY_TAKEN, f"by {peer}; delete that peer, or {key_files}")
 
 
 def set_endpoints(state: State, command: commands.SetEndpoints) -> Applied:

@@ -5,6 +5,7 @@ from ipaddress import ip_address
 import pytest
 from msgspec.structs import replace
 
+from support.builders.groups import add, device, group
 from support.builders.state_machine import (
     CONTROL,
     ORIGIN,
@@ -15,8 +16,17 @@ from support.builders.state_machine import (
     key,
     prefix,
     server,
+    set_tenant,
 )
-from wgmap_cluster.state.commands import Expire, Join, Reason, RemoveServer, RetireServer
+from wgmap_cluster.state.commands import (
+    DeletePeer,
+    Expire,
+    Join,
+    Reason,
+    Refused,
+    RemoveServer,
+    RetireServer,
+)
 from wgmap_cluster.state.servers import addresses
 
 
@@ -73,6 +83,25 @@ def test_a_server_cannot_have_the_key_of_a_peer_or_a_server(driver: Driver, fiel
     assert driver.refused(join_server(attacker)) is Reason.KEY_TAKEN
     clone = replace(server(4), **{field: getattr(server(2), field)})
     assert driver.refused(join_server(clone)) is Reason.KEY_TAKEN
+
+
+@pytest.mark.parametrize("field", ["control_key", "mesh_key"])
+@pytest.mark.parametrize(("owner", "number"), [("device phone", 10), ("group gw", 900)])
+def test_a_server_joins_only_after_the_device_or_gateway_with_its_key_is_deleted(
+    driver: Driver, field: str, owner: str, number: int
+) -> None:
+    """Otherwise that server could not restore the cluster's backups, which have the peer."""
+    driver.done(set_tenant(7, name="acme"))
+    driver.done(add(group("gw", "10.66.0.0/24", tenant=7)))
+    driver.done(add(device("phone", 10, tenant=7)))
+    join = join_server(replace(server(4), **{field: key(number)}))
+    refusal = driver.apply(join)
+    assert isinstance(refusal, Refused)
+    assert refusal.reason is Reason.KEY_TAKEN
+    assert f"by {owner} of tenant acme; delete that peer" in refusal.detail
+    driver.done(DeletePeer("phone", 7, ORIGIN))
+    driver.done(DeletePeer("gw", 7, ORIGIN))
+    assert driver.done(join).count
 
 
 def test_only_a_retiring_server_is_removed_and_the_last_stays(driver: Driver) -> None:
