@@ -279,9 +279,9 @@ class AdminSection(DocumentedSection):
         try:
             context.load_cert_chain(self.certificate, self.key, password="")
         except (OSError, ssl.SSLError) as error:
-            raise ConfigError(
-                f"admin.certificate and admin.key: {error.strerror or error}"
-            ) from error
+            # OpenSSL does not say which of the two files is at fault.
+            reason = f"{error.strerror or error} ({self.certificate}, {self.key})"
+            raise ConfigError(f"admin.certificate and admin.key: {reason}") from error
         return context
 
 

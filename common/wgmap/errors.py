@@ -86,3 +86,13 @@ def first_error(group: BaseExceptionGroup[Error]) -> Error:
     """Return the first exception in an exception group, however deeply it is nested."""
     error = group.exceptions[0]
     return first_error(error) if isinstance(error, BaseExceptionGroup) else error
+
+
+def describe_os_error(error: OSError) -> str:
+    """Return an error of the operating system with the files or the program that it concerns.
+
+    An example is "setsid: No such file or directory".
+    """
+    files = " -> ".join(str(name) for name in (error.filename, error.filename2) if name)
+    reason = error.strerror or str(error)
+    return f"{files}: {reason}" if files else reason

@@ -13,7 +13,7 @@ from typing import TypeVar
 
 import msgspec
 
-from wgmap.errors import ConfigError, UnavailableError
+from wgmap.errors import ConfigError, UnavailableError, describe_os_error
 from wgmap_cluster.admin import policy_jobs
 from wgmap_cluster.admin.metering import Meter
 from wgmap_cluster.admin.policy_jobs import Allowance, Answer, Job
@@ -64,7 +64,7 @@ async def run_child(job: Job, allowance: Allowance) -> Answer:
     try:
         child = await asyncio.create_subprocess_exec(*command, stdin=PIPE, stdout=PIPE)
     except OSError as error:
-        detail = f"no process can be started for the policy ({error.strerror}); try again"
+        detail = f"no process can be started for the policy ({describe_os_error(error)}); try again"
         raise UnavailableError(f"not done: {detail}") from error
     try:
         output, _ = await child.communicate(msgspec.msgpack.encode((job, allowance)))

@@ -24,5 +24,6 @@ def make_context(control: ControlSection) -> ssl.SSLContext:
         context.load_cert_chain(control.tls_certificate, control.tls_key, password="")
     except OSError as error:
         settings = "control.tls_certificate and control.tls_key"
-        raise ConfigError(f"{settings}: {error.strerror or error}") from error
+        files = f"{control.tls_certificate}, {control.tls_key}"  # OpenSSL names neither.
+        raise ConfigError(f"{settings}: {error.strerror or error} ({files})") from error
     return context

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from threading import Timer
 
-from wgmap.errors import ExitCode, WgmapError
+from wgmap.errors import ExitCode, WgmapError, describe_os_error
 from wgmap.text import one_line
 
 INTERRUPTED = 130  # 128 + SIGINT, as shells report it
@@ -34,7 +34,7 @@ def finish(name: str, work: Callable[[], int]) -> int:
         _discard_unwritable_output()
         if isinstance(error, BrokenPipeError):  # Readers such as `head -1` close the pipe early.
             return int(ExitCode.OK)
-        print(f"{name}: {error.strerror or error}", file=sys.stderr)
+        print(f"{name}: {one_line(describe_os_error(error))}", file=sys.stderr)
         return int(ExitCode.FAILED)
     except KeyboardInterrupt:
         return INTERRUPTED
