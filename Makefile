@@ -16,7 +16,7 @@ help: ## List the targets; start with demo or test
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "%-12s%s\n", $$1, $$2 }' Makefile
 demo: ## Show three servers and four agents over real WireGuard; KEEP=1 leaves a lab, ENGINE=etcd uses etcd
 	@scripts/setup.sh demo $(filter etcd,$(ENGINE))
-	@scripts/as-root .venv/bin/python -m wgmap_chaos.demo $(ENGINE:%=--engine %) $(if $(filter-out 0,$(KEEP)),--keep)
+	@scripts/as-root .venv/bin/python -P -m wgmap_chaos.demo $(ENGINE:%=--engine %) $(if $(filter-out 0,$(KEEP)),--keep)
 lab-down: ## End the lab that `make demo KEEP=1` has left
 	@scripts/as-root .venv/bin/wgmap-chaos lab down
 ansible: ## Prepare a deployment: packages, Ansible, ansible.cfg, inventory.yml and backup.key; SUITES

@@ -123,7 +123,7 @@ def start_responder(state_dir: Path, port: int = PORTS["responder"]) -> Iterator
     with ExitStack() as stack:
         heartbeats = stack.enter_context(os.fdopen(read_end, "rb", buffering=0))
         udp = stack.enter_context(open_socket(ADDRESS, port))
-        command = [sys.executable, "-m", "wgmap_cluster.responder", "--config", config]
+        command = [sys.executable, "-P", "-m", "wgmap_cluster.responder", "--config", config]
         command += ["--socket-fd", str(udp.fileno())]
         environment = os.environ | {watchdog.PIPE_VARIABLE: str(write_end)}
         process = stack.enter_context(

@@ -11,8 +11,11 @@ import psutil
 import pytest
 
 from support.fork_server import PROGRAMS
+from support.lab import Lab
 from support.netns import paused
 from support.waiting import wait_until
+
+pytestmark = pytest.mark.one_server
 
 WGMAP = str(PROGRAMS / "wgmap")
 # It waits for its standard input.
@@ -74,6 +77,15 @@ def test_a_fork_enters_the_namespace_and_sees_its_interfaces_in_sysfs() -> None:
             assert not Path("/sys/class/net/own").exists()
     finally:
         subprocess.run(["ip", "netns", "delete", "forked"], check=True)
+
+
+@pytest.mark.netns
+def test_the_children_of_a_labs_server_are_forks_that_their_command_lines_name(lab: Lab) -> None:
+    name = lab.file.servers[0].name
+    for role in ("replica", "responder", "admin"):
+        [pid] = lab.pids(name, [role])
+        assert is_forked(pid), role
+        assert f"wgmap_cluster.{role}" in psutil.Process(pid).cmdline()
 
 
 def test_a_program_with_another_python_path_is_really_started(tmp_path: Path) -> None:

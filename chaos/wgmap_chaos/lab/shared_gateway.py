@@ -150,7 +150,7 @@ class Machine:
     def as_tenant(self, tenant: str, *argv: str) -> list[str]:
         """Return the command line that runs a program with the privileges of a tenant's agent."""
         directory = self.directory / str(self.slot(tenant))
-        return [sys.executable, "-c", _IN_SANDBOX, str(directory), *argv]
+        return [sys.executable, "-P", "-c", _IN_SANDBOX, str(directory), *argv]
 
     def describe(self) -> str:
         """Return the status and the ends of all logs, for an error message."""

@@ -238,6 +238,7 @@ class Underlay:
         pairs = [f"{node.port.near}:{node.port.outer}" for node in topology.behind(None)]
         argv = [
             sys.executable,
+            "-P",
             "-m",
             netem.__name__,
             "--control",

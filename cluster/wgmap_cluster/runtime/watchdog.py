@@ -6,7 +6,7 @@ other children running (see ``supervisor.children``).
 
 This module is also the launcher of those children::
 
-    python -m wgmap_cluster.runtime.watchdog SUPERVISOR_PID MODULE ARGUMENTS...
+    python -P -m wgmap_cluster.runtime.watchdog SUPERVISOR_PID MODULE ARGUMENTS...
 
 It asks the kernel to kill the process when the supervisor dies, and then calls the module's
 ``main``. So no orphan keeps answering agents or holding the Raft log.

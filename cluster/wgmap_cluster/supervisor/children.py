@@ -14,7 +14,7 @@ from typing import NoReturn
 
 from wgmap.clock import now
 from wgmap.daemon.log import Log, child_environment
-from wgmap.errors import ConfigError, ExitCode, WgmapError
+from wgmap.errors import ConfigError, ExitCode, WgmapError, describe_os_error
 from wgmap_cluster.runtime import watchdog
 
 STOP_TIMEOUT_S = 5.0  # between SIGTERM and SIGKILL
@@ -45,7 +45,8 @@ class Child:
         self.ready = asyncio.Event()
         self._was_ever_ready = False
         self._is_exit_expected = False  # We have asked the current process to stop.
-        launcher = (sys.executable, "-m", watchdog.__name__, str(os.getpid()))
+        # Without -P, Python imports from the current directory, which others may be able to write.
+        launcher = (sys.executable, "-P", "-m", watchdog.__name__, str(os.getpid()))
         self._command = (*launcher, module, *arguments)
         self._descriptors = descriptors
         self._time_left_s = 0.0  # until the next heartbeat is overdue
@@ -62,7 +63,7 @@ class Child:
             try:
                 code = await self._run_once(on_start)
             except OSError as error:  # A lack of memory or file descriptors may be temporary.
-                message = f"cannot start the {self.name}: {error.strerror}"
+                message = f"cannot start the {self.name}: {describe_os_error(error)}"
                 if not self._was_ever_ready:
                     raise WgmapError(message) from error
                 _LOG.error(message)

@@ -66,7 +66,8 @@ class Server:
         directories = (str(root / "tests"), str(root), os.environ.get("PYTHONPATH", ""))
         path = os.pathsep.join(filter(None, directories))
         environment = os.environ | {"PYTHONPATH": path, "NOTIFY_SOCKET": self.notify.getsockname()}
-        command = [*self.prefix, sys.executable, "-c", PROGRAM, str(self.config), self._replica]
+        python = sys.executable, "-P", "-c", PROGRAM
+        command = [*self.prefix, *python, str(self.config), self._replica]
         return subprocess.Popen(command, env=environment, stdout=self.log, stderr=self.log)
 
     def ready(self) -> None:

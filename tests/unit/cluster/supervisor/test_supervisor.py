@@ -4,6 +4,7 @@ import os
 import signal
 import socket
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -35,6 +36,20 @@ def test_the_server_reports_ready_once_it_answers_authoritatively(server: Server
     assert "UNPROTECTED" in server.output()
     commands = {role: Path(f"/proc/{pids[role]}/cmdline").read_bytes() for role in ROLES}
     assert b"wgmap_cluster.responder\0--config" in commands["responder"]
+
+
+@pytest.mark.slow
+def test_no_child_imports_from_the_current_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    public = tmp_path / "public"
+    public.mkdir()
+    (public / "asyncio.py").write_text("open('imported', 'w').close(); raise SystemExit(2)")
+    monkeypatch.chdir(public)
+    with closing(Server(tmp_path)) as server:
+        wait_until(lambda: (public / "imported").exists() or (tmp_path / "admin.sock").exists())
+        assert not (public / "imported").exists()
+        server.ready()
 
 
 @pytest.mark.slow
