@@ -96,6 +96,8 @@ def _poll(url: str, client: dict[str, str], offer: Mapping[str, Any]) -> dict[st
 
 def _with_tokens(sign_in: SignIn, answer: Mapping[str, Any]) -> SignIn:
     _raise_refusal(answer)
+    if "id_token" not in answer:  # A renewal may lack it (OpenID Connect Core, 12.2).
+        raise WgmapError("the provider gave no ID token; run wgmap login again")
     if len(answer["id_token"]) > discovery.MAX_ID_TOKEN_BYTES:
         raise WgmapError(
             f"the ID token has over {discovery.MAX_ID_TOKEN_BYTES // 1024} KB, which no server"
@@ -122,8 +124,9 @@ def current_token(servers: Sequence[str]) -> str:
         if _unix_time() >= sign_in.renew_at:
             try:
                 sign_in = _renew(sign_in)
-            except WgmapError:
+            except WgmapError as error:
                 if _unix_time() >= sign_in.expires_at:
+                    error.args = (f"the sign-in has expired, and was not renewed: {error}",)
                     raise
             save(sign_in)
         return sign_in.id_token
@@ -131,7 +134,7 @@ def current_token(servers: Sequence[str]) -> str:
 
 def _renew(sign_in: SignIn) -> SignIn:
     if not sign_in.refresh_token:
-        raise WgmapError("the sign-in has expired; run wgmap login again")
+        raise WgmapError("the provider gave no refresh token; run wgmap login again")
     form = {
         "client_id": sign_in.client_id,
         "grant_type": "refresh_token",

@@ -3,7 +3,9 @@
 import base64
 import time
 from collections.abc import Mapping
+from dataclasses import replace
 from hashlib import sha256
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -26,6 +28,7 @@ class Provider:
     def __init__(self) -> None:
         self.id_token = "header." + base64url(b'{"iat": 0, "exp": 300}') + ".signature"
         self.challenges: list[str] = []
+        self.renewal: dict[str, str] = {}  # its answer to a refresh token
 
     def answer(self, url: str, form: Mapping[str, str] | None = None) -> dict[str, Any]:
         if form is None:
@@ -41,6 +44,8 @@ class Provider:
                 "verification_uri": "v",
                 "expires_in": 600,
             }
+        if form["grant_type"] == "refresh_token":
+            return self.renewal
         verifier = form["code_verifier"]
         assert 43 <= len(verifier) <= 128, "RFC 7636, 4.1"
         assert base64url(sha256(verifier.encode()).digest()) == self.challenges[-1]
@@ -48,7 +53,8 @@ class Provider:
 
 
 @pytest.fixture
-def provider(monkeypatch: pytest.MonkeyPatch) -> Provider:
+def provider(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Provider:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     made = Provider()
     monkeypatch.setattr(sign_in, "_ask", made.answer)
     monkeypatch.setattr(time, "sleep", lambda _: None)
@@ -67,3 +73,25 @@ def test_an_id_token_over_16_kb_is_refused_with_advice(provider: Provider) -> No
     provider.id_token += "x"
     with pytest.raises(WgmapError, match=r"over 16 KB.* fewer groups"):
         sign_in.run_device_flow(SETTINGS, [], print)
+
+
+@pytest.mark.parametrize(
+    ("refresh_token", "renewal", "reason"),
+    [
+        ("r", {"access_token": "a"}, "no ID token"),
+        ("r", {"error": "invalid_grant"}, "invalid_grant"),
+        ("", {}, "no refresh token"),
+    ],
+)
+def test_a_sign_in_that_is_not_renewed_works_until_it_expires_and_then_says_so(
+    provider: Provider, refresh_token: str, renewal: dict[str, str], reason: str
+) -> None:
+    provider.renewal = renewal
+    fresh = sign_in.run_device_flow(SETTINGS, ["ms1"], print)
+    due = replace(fresh, refresh_token=refresh_token, renew_at=0, expires_at=float("inf"))
+    with sign_in.locked():
+        sign_in.save(due)
+    assert sign_in.current_token(["ms1"]) == provider.id_token
+    sign_in.save(replace(due, expires_at=0))
+    with pytest.raises(WgmapError, match=f"the sign-in has expired.*{reason}; run wgmap login"):
+        sign_in.current_token(["ms1"])
