@@ -25,7 +25,9 @@ from wgmap_chaos.lab.ping import first_reply_ms
 pytestmark = pytest.mark.netns
 
 NAME = "wgmap-agent"  # of the image, the container and the volume in the guide
-SECRET = "wgmap-invitation"
+INVITATION = "/etc/wgmap-invitation"  # on the container's host
+MOUNTED = "/run/secrets/wgmap-invitation"
+INVITATION_OPTION = f"--volume={INVITATION}:{MOUNTED}:ro,Z"
 PEER = "box"
 HYBRID_CGROUPS = Path("/sys/fs/cgroup/unified")
 CAPABILITIES = {"NET_BIND_SERVICE": 10, "NET_ADMIN": 12, "NET_RAW": 13}  # capabilities(7)
@@ -39,9 +41,10 @@ def guide_options() -> list[str]:
 
 
 class Podman:
-    """Podman with containers, volumes and secrets of its own, on the lab's bare host."""
+    """Podman with containers, volumes and an invitation file of its own, on the lab's bare host."""
 
     def __init__(self, directory: Path, netns: str) -> None:
+        self.invitation = directory / "invitation"
         self._netns = netns
         self._command = (
             "podman",
@@ -75,6 +78,7 @@ class Podman:
         guide = guide_options()
         if without:
             guide.remove(without)
+        guide = [word.replace(f"={INVITATION}:", f"={self.invitation}:") for word in guide]
         in_lab = (
             f"--network=ns:/run/netns/{self._netns}",
             "--cgroups=disabled",
@@ -119,7 +123,7 @@ def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
 
 @pytest.fixture(scope="module")
 def podman(lab: Lab) -> Iterator[Podman]:
-    """Podman, with an invitation as the guide's secret."""
+    """Podman, with an invitation in the file that the guide mounts."""
     # crun refuses a machine with both versions of cgroups. Only this run's mounts may change.
     if HYBRID_CGROUPS.is_mount():
         assert os.getppid() == 1, "the run has no namespaces of its own"
@@ -127,9 +131,8 @@ def podman(lab: Lab) -> Iterator[Podman]:
     # Podman limits the length of its paths, which those of pytest exceed.
     with tempfile.TemporaryDirectory() as directory:
         podman = Podman(Path(directory), lab.file.hosts[0].netns)
-        invitation = Path(directory, "invitation")
-        invitation.write_text(lab.wgmap("invite", PEER))
-        podman.output("secret", "create", SECRET, str(invitation))
+        podman.invitation.touch(mode=0o600)
+        podman.invitation.write_text(lab.wgmap("invite", PEER))
         yield podman
 
 
@@ -158,9 +161,9 @@ def test_the_image_has_the_programs_that_the_agent_runs_and_no_build_tools(podma
 
 
 def test_a_first_start_without_an_invitation_says_what_to_do(podman: Podman) -> None:
-    with podman.container(without=f"--secret={SECRET}"):
+    with podman.container(without=INVITATION_OPTION):
         assert podman.exit_code() == 2
-        assert f"/run/secrets/{SECRET} or WGMAP_INVITATION" in podman.log()
+        assert f"{MOUNTED} or WGMAP_INVITATION" in podman.log()
 
 
 def test_the_first_start_joins_with_the_capabilities_of_the_guide(lab: Lab, podman: Podman) -> None:
@@ -207,7 +210,7 @@ def test_down_cleans_the_network_and_a_new_container_needs_only_the_volume(
     with podman.container(command=("down",)):
         assert podman.exit_code() == 0
     assert not re.search("wgm-|table", interfaces_and_tables())
-    with podman.container(without=f"--secret={SECRET}"):
+    with podman.container(without=INVITATION_OPTION):
         wait_until(podman.is_healthy, "the container is healthy")
         assert_traffic_flows(lab)
     assert identity(lab) == before
@@ -229,7 +232,7 @@ def test_the_health_check_fails_until_the_agent_is_registered(lab: Lab, podman: 
 def test_the_invitation_may_come_from_the_environment(lab: Lab, podman: Podman) -> None:
     podman.output("volume", "rm", NAME)
     invitation = lab.wgmap("invite", "second").strip()
-    with podman.container(f"--env=WGMAP_INVITATION={invitation}", without=f"--secret={SECRET}"):
+    with podman.container(f"--env=WGMAP_INVITATION={invitation}", without=INVITATION_OPTION):
         wait_until(podman.is_healthy, "the container is healthy")
         assert_traffic_flows(lab, "second")
         assert invitation not in podman.log()
