@@ -336,7 +336,7 @@ def test_neither_the_internet_nor_the_exit_can_open_a_connection_to_the_client(s
 @pytest.mark.guarantee
 def test_a_client_gets_only_its_quota_of_nat_ports_for_one_destination(site: Site) -> None:
     ports = itertools.cycle(range(1, 1 << 16))
-    refused = f"from {site.agent.eids[0]} to 198.51.100.99 are dropped, because their sender"
+    refused = f"from {site.agent.eids[0]} to 198.51.100.99 are dropped, because a quota of"
     address = "198.51.100.99"
     site.internet.ip("route", "add", "blackhole", address)
     source_seen(site.client, site.internet, WEB[0])

@@ -351,6 +351,22 @@ def test_a_tenant_that_exhausts_its_conntrack_quota_causes_no_loss_for_other_ten
         use_exit(gateway, 1)
 
 
+def test_the_machine_shows_the_notes_of_a_tenants_agent_and_stays_healthy(
+    gateway: SharedGateway,
+) -> None:
+    machine = holder(gateway)
+    phone = gateway.phones["evil"]
+    private = "10.99.0.1"
+    note = f"packets from {phone.addresses[0]} to {private} are dropped"
+    with open_socket(phone.netns, private, "udp") as client:
+        client.sendto(b"x", (private, PORT))
+    wait_until(lambda: note in show_tenants(machine)[1], machine.describe)
+    code, output = show_tenants(machine)
+    assert code == 0
+    assert note in output.partition("The agent of evil says:")[2]
+    assert "IPv6" not in output
+
+
 def test_an_upgrade_and_a_crash_lose_no_packet(gateway: SharedGateway) -> None:
     machine = holder(gateway)
     pids = {tenant: machine.pid(tenant) for tenant in TENANTS}

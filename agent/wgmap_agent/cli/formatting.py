@@ -23,7 +23,21 @@ def format_tenants(machine: Json) -> str:
         for tenant in machine["tenants"]
     ]
     lines.append(align_columns([["TENANT", "SLOT", "STATE"], *rows]) if rows else "No tenants.")
+    for tenant in machine["tenants"]:
+        lines += _tenant_note_lines(tenant)
     return "\n".join(lines)
+
+
+def _tenant_note_lines(tenant: Json) -> list[str]:
+    """Return the lines with the notes of a tenant's agent, with each remedy once."""
+    by_fix: dict[str, list[str]] = {}
+    for note in tenant["notes"]:
+        by_fix.setdefault(note["fix"], []).append(note["what"])
+    lines = ["", f"The agent of {tenant['name']} says:"] if by_fix else []
+    for fix, descriptions in by_fix.items():
+        lines += [f"  note: {what}" for what in descriptions]
+        lines.append(f"    fix: {fix}")
+    return lines
 
 
 def format_keys(public_keys: Json) -> str:

@@ -30,7 +30,9 @@ def check_is_chosen(config: AgentConfig) -> None:
     raise ConflictError(
         f"the agent was not started, because {overlaps.describe(lost)}."
         f" Repeat the command with {keep} to reach them, or with --no-local-networks to reach the"
-        " peers with their addresses instead. If this host is their router, use --route"
+        " peers with their addresses instead. If this host is their router, use --route. If another"
+        " router routes them for the VPN, peers will reach this host only at its overlay address,"
+        " unless that router masquerades towards it"
     )
 
 

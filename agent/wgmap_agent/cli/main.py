@@ -368,7 +368,7 @@ def supervise_tenants(config: Path) -> None:
 @click.option("--check", is_flag=True, help="Exit with 1 if the machine or a tenant has a problem.")
 @tenants_dir_option
 def show_tenants(check: bool, directory: Path) -> ExitCode:
-    """Show the tenants of this shared gateway's machine, and why any is not served."""
+    """Show the tenants of this shared gateway's machine, why any is not served, and their notes."""
     return _show_tenants(directory, check=check)
 
 

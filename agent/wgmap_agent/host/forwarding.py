@@ -18,6 +18,7 @@ from wgmap_agent.core.types import Identity
 from wgmap_agent.host.reach import Reach
 
 SETTINGS = {4: ("net", "ipv4", "ip_forward"), 6: ("net", "ipv6", "conf", "all", "forwarding")}
+EXIT_LACKS = "this exit forwards no"  # An IP version follows.
 _ROUTE_FIX = "check the link's carrier with `ip link`, and the route with `ip route`"
 _ROUTE_TABLES = Path("/proc/thread-self/net")
 _ACCEPT_RA_AS_HOST = "1"  # With forwarding, such an interface ignores router advertisements.
@@ -83,7 +84,7 @@ def _exit_gaps(
             fix = f"give the uplink a global address; `ip -{version} address` lists them"
         else:
             continue
-        what = f"this exit forwards no {name}, because {cause}"
+        what = f"{EXIT_LACKS} {name}, because {cause}"
         yield version, Note(what, f"if its clients need {name}, {fix}")
 
 

@@ -10,6 +10,8 @@ from enum import Enum, auto
 from math import inf
 from typing import NamedTuple
 
+from wgmap_agent.core.problems import Note
+
 MAX_STARTING = 4  # agents at a time, because each start takes a CPU for a second
 START_S = 15.0  # After this time, an agent that does not answer no longer delays the next start.
 RETRY_S = 5.0  # between two starts of one tenant
@@ -42,6 +44,7 @@ class _Tenant:
     refusal: str = ""  # the reason why its entry in the list cannot be used
     failure: str = ""  # of its last start
     complaint: str = STARTING  # from its last check
+    notes: tuple[Note, ...] = ()  # likewise
     is_starting: bool = False
     started_at: float = -inf
     checked_at: float = -inf
@@ -118,6 +121,7 @@ class Core:
                 tenant.silent_since = inf
                 tenant.is_starting = True
                 tenant.complaint = STARTING
+                tenant.notes = ()
                 tenant.failure = ""
         return starts
 
@@ -135,18 +139,22 @@ class Core:
             if slot in installed and (tenant.complaint or now >= tenant.checked_at + CHECK_S)
         ]
 
-    def on_status(self, now: float, slot: int, complaint: str) -> None:
+    def on_status(
+        self, now: float, slot: int, complaint: str, notes: tuple[Note, ...] = ()
+    ) -> None:
         """Record an agent's health check. ``complaint`` is empty if it serves its tenant."""
         tenant = self._tenants[slot]
         tenant.checked_at = now
         tenant.silent_since = inf
         tenant.complaint = complaint
+        tenant.notes = notes
         tenant.is_starting = False
 
     def on_silence(self, now: float, slot: int) -> None:
         """Record that a tenant's agent has not answered a health check."""
         tenant = self._tenants[slot]
         tenant.silent_since = min(tenant.silent_since, now)
+        tenant.notes = ()
         if not tenant.is_starting or now >= tenant.started_at + START_S:
             tenant.complaint = "its agent does not answer"
 
@@ -154,6 +162,11 @@ class Core:
         """Return the reason why a listed tenant is not served, or an empty string."""
         tenant = self._tenants[slot]
         return tenant.refusal or tenant.failure or tenant.complaint
+
+    def notes(self, slot: int, tenant_id: str) -> tuple[Note, ...]:
+        """Return the notes from a tenant's last check; none while its slot is still another's."""
+        tenant = self._tenants.get(slot)
+        return tenant.notes if tenant and tenant.wanted.tenant == tenant_id else ()
 
 
 def _needed_start(

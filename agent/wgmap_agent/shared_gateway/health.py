@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import closing
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 from msgspec import Struct
@@ -10,10 +11,19 @@ from msgspec import Struct
 from wgmap.net.unix import peer_credentials
 from wgmap.protocol.shared_gateways import MAX_PROBLEM
 from wgmap_agent.core.control.holding import SPLIT_FIX
+from wgmap_agent.core.problems import Note
+from wgmap_agent.shared_gateway import notes
 
 ANSWER_S = 2.0
 MAX_ANSWER_BYTES = 8 << 20  # A status has a few hundred bytes for each tunnel.
 SPLIT_BRAIN = "both machines have the floating address; let VRRP pass between them"
+
+
+class Health(NamedTuple):
+    """What a tenant's agent has answered, as printable text."""
+
+    complaint: str  # the reason why it does not serve its tenant; empty if it does
+    notes: tuple[Note, ...]  # its problems and its notes, from ``notes.choose``
 
 
 class _Problem(Struct):
@@ -30,14 +40,15 @@ class _Status(Struct):
     registered: bool
     problems: list[_Problem]
     gateway: _Gateway | None
+    notes: tuple[Note, ...] = ()
 
 
 class _Answer(Struct):
     ok: _Status
 
 
-async def ask(path: Path, uid: int) -> str | None:
-    """Return why a tenant's agent is unhealthy: "" if it is healthy, None without an answer."""
+async def ask(path: Path, uid: int) -> Health | None:
+    """Return the health of a tenant's agent, which runs as ``uid``; None without an answer."""
     try:
         async with asyncio.timeout(ANSWER_S):
             reader, writer = await asyncio.open_unix_connection(path, limit=MAX_ANSWER_BYTES)
@@ -46,9 +57,11 @@ async def ask(path: Path, uid: int) -> str | None:
                     return None  # The tenant has made the path a link to another program's socket.
                 writer.write(b'{"op": "status"}\n')
                 line = await reader.readline()
-        return _complaint(msgspec.json.decode(line, type=_Answer).ok)
+        status = msgspec.json.decode(line, type=_Answer).ok
     except (OSError, ValueError, RecursionError, msgspec.DecodeError):
         return None
+    problems = [Note(problem.what, problem.fix) for problem in status.problems]
+    return Health(_complaint(status), notes.choose([*problems, *status.notes]))
 
 
 def _complaint(status: _Status) -> str:
@@ -61,5 +74,4 @@ def _complaint(status: _Status) -> str:
     else:
         return ""
     causes = [problem.what for problem in status.problems if problem.peer is None]
-    text = ": ".join([text, *causes[:1]])[:MAX_PROBLEM]
-    return "".join(char if " " <= char <= "~" else "?" for char in text)
+    return notes.printable(": ".join([text, *causes[:1]]), MAX_PROBLEM)

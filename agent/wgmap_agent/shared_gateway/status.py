@@ -9,17 +9,19 @@ from msgspec import Struct
 
 from wgmap import text
 from wgmap.errors import UnavailableError
+from wgmap_agent.core.problems import Note
 
 FILE = "status.json"
 UNIT = "wgmap-tenants.service"
 
 
 class TenantStatus(Struct, frozen=True):
-    """The status of one tenant on this machine: its name, slot and problem."""
+    """The status of one tenant on this machine: its name, slot, problem and notes."""
 
     name: str
     slot: int
     problem: str  # the reason why it is not served; empty if it is
+    notes: tuple[Note, ...] = ()  # its agent's own problems and notes, which fail no check
 
 
 class MachineStatus(Struct, frozen=True):

@@ -325,11 +325,11 @@ class Supervisor:
 
     async def _check(self, slot: int) -> None:
         path = self._slots.directory(slot) / files.SOCKET
-        complaint = await health.ask(path, self._slots.uid(slot))
-        if complaint is None:
+        answer = await health.ask(path, self._slots.uid(slot))
+        if answer is None:
             self._core.on_silence(now(), slot)
         else:
-            self._core.on_status(now(), slot, complaint)
+            self._core.on_status(now(), slot, answer.complaint, answer.notes)
 
     @contextmanager
     def _working_on(self, slot: int) -> Iterator[None]:
@@ -385,7 +385,9 @@ class Supervisor:
         if self._listed is None and not problems:
             problems.append("it has no list of tenants yet")
         tenants = [
-            status.TenantStatus(tenant.name, tenant.slot, problem)
+            status.TenantStatus(
+                tenant.name, tenant.slot, problem, self._core.notes(tenant.slot, tenant.id)
+            )
             for tenant, problem in self._tenant_problems()
         ]
         config = self._config

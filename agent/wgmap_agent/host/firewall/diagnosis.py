@@ -4,11 +4,16 @@ Others can cause a drop at will. So it is a problem only if the host's own setup
 """
 
 from collections.abc import Collection, Iterator
+from ipaddress import IPv4Address
 
+from wgmap.addresses import IPAddress
+from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.problems import Note
 from wgmap_agent.host.firewall import drops
 from wgmap_agent.host.firewall.table import Table
 from wgmap_agent.host.names import underlay_dns
+
+_BROADCAST = IPv4Address("255.255.255.255")
 
 
 def faults(
@@ -27,6 +32,37 @@ def faults(
     for resolver in dict.fromkeys(each.destination for each in samples if _is_for_resolver(each)):
         what = f"the resolver {resolver} is out of reach, because {drops.NOT_PUBLIC.why}"
         yield Note(what, drops.NO_RESOLVER.fix)
+
+
+def notes(
+    samples: Collection[drops.Sample], config: AgentConfig, addresses: Collection[IPAddress]
+) -> Iterator[Note]:
+    """Yield a status note for each sample of a dropped packet that tells the operator something.
+
+    ``addresses`` are those of the host's links.
+    """
+    for sample in samples:
+        if sample.reason is drops.WRONG_SOURCE and _came_through_lan(sample, config, addresses):
+            yield sample._replace(reason=drops.THROUGH_LAN).note()
+        elif sample.reason is drops.NOT_SERVED and sample.interface == config.gateway.interface:
+            # Phones and laptops look for printers and televisions on every interface.
+            if not (sample.destination.is_multicast or sample.destination == _BROADCAST):
+                yield sample._replace(reason=drops.NOT_FOR_DEVICES).note()
+        else:
+            yield sample.note()
+
+
+def _came_through_lan(
+    sample: drops.Sample, config: AgentConfig, addresses: Collection[IPAddress]
+) -> bool:
+    """Return whether a packet came from elsewhere in the overlay for this host's LAN address."""
+    local = config.underlay.local_networks
+    return (
+        sample.destination in addresses  # Otherwise the host only bridges or forwards it.
+        and any(sample.destination in network for network in local)
+        and any(sample.source in prefix for prefix in config.agent.overlay)
+        and not any(sample.source in network for network in local)
+    )
 
 
 def _is_for_resolver(sample: drops.Sample) -> bool:

@@ -2,7 +2,7 @@
 
 A chain counts its packets, and keeps the interface and the addresses of a few. Any remote sender
 can cause such drops, so the status shows them as notes, not as problems of the host. ``diagnosis``
-has the exceptions.
+has the exceptions. A reason's text must be true in the innocent situations that raise it, too.
 """
 
 import errno
@@ -21,6 +21,7 @@ from wgmap_agent.core.problems import Note
 MAX_SAMPLES = 4  # for each reason and IP version
 SAMPLE_LIFETIME_S = 60
 _NAME_BYTES = 16  # of an interface (IFNAMSIZ)
+FIND_BUSY_MACHINE = "a LAN has one quota, so ask its router which machine has the most connections"
 
 
 class Reason(NamedTuple):
@@ -60,20 +61,22 @@ FOREIGN_SOURCE = Reason(
     "foreign_source",
     "iifname",
     "they come from {interface} with a source that peers do not accept from this host",
-    "offer the sender's network with agent.routes, or masquerade it",
+    "offer the sender's network with agent.routes, or masquerade it; the ICMP errors of a private"
+    " router, as in a traceroute, need nothing",
 )
 TOO_MANY_CONNECTIONS = Reason(
     "too_many_connections",
     "iifname",
-    "their sender on {interface} has used up its share of connections",
-    "if it needs more, raise net.netfilter.nf_conntrack_max and, if this host forwards,"
-    " agent.connections_per_prefix",
+    "a quota of connections on {interface} is used up, by that source or by others who share it",
+    f"{FIND_BUSY_MACHINE}; if the load is normal, raise net.netfilter.nf_conntrack_max and, if this"
+    " host forwards, agent.connections_per_prefix",
 )
 TOO_MANY_CONTACTS = Reason(
     "too_many_contacts",
     "oifname",
-    "one user or machine sends too much to addresses without a tunnel",
-    "stop that scan; root has no limit",
+    "their user, machine or site sends too much to addresses without a tunnel",
+    "a burst before a tunnel is up needs nothing; if it lasts, look for a scan, or for traffic to a"
+    " host that is off",
 )
 NOT_SERVED = Reason(
     "not_served",
@@ -112,7 +115,8 @@ NO_NAT = Reason(
     "no_nat",
     "iifname",
     "an exit forwards only valid connections of TCP, UDP and ICMP",
-    "wrap other protocols in UDP",
+    "late packets of a connection that was closed or has failed over need nothing; wrap other"
+    " protocols, such as GRE or ESP, in UDP",
 )
 FIREWALL = Reason(
     "firewall",
@@ -136,6 +140,18 @@ REASONS = (
     NO_REPLY,
     NO_NAT,
     FIREWALL,
+)
+# Special cases, which have no chains of their own. ``diagnosis`` recognises them in the samples.
+THROUGH_LAN = WRONG_SOURCE._replace(
+    why="they arrive on {interface}, and this host accepts overlay sources only from its tunnels",
+    fix="if this LAN is routed for the VPN, let peers use this host's overlay address, or let the"
+    " LAN's router masquerade towards this host; if the sender is no peer, name its network in"
+    " underlay.local_networks",
+)
+NOT_FOR_DEVICES = NOT_SERVED._replace(
+    why="a gateway leads devices only to the overlay and, as an exit, to the public Internet",
+    fix="a device with a full tunnel also sends what is meant for other private networks, which"
+    " needs nothing; otherwise compare its AllowedIPs with those of wgmap device show",
 )
 
 

@@ -49,6 +49,7 @@ def test_join_fails_if_the_overlay_hides_a_local_network_and_names_both_options(
     assert isinstance(error, ConflictError)
     assert f"{OFFICE} on eth0, {BRIDGE} on docker0" in str(error)
     assert f"with {KEEP} to reach them, or with --no-local-networks" in str(error)
+    assert "only at its overlay address, unless that router masquerades" in str(error)
     assert not (tmp_path / IDENTITY).exists()
 
 

@@ -545,6 +545,7 @@ def test_a_key_that_flaps_between_two_endpoints_is_reported_but_roaming_is_not(
     assert not notes_after(ELSEWHERE, HOME)
     [note] = notes_after(ELSEWHERE)
     assert f"{name_of(key.public)} alternates between {HOME} and {ELSEWHERE}" in note
+    assert "two uplinks" in note
     assert not world.holder.core.notes(world.now + core.FLAP_S)
 
 

@@ -1,5 +1,6 @@
 """The supervisor's decisions, in simulated time."""
 
+from wgmap_agent.core.problems import Note
 from wgmap_agent.shared_gateway.core import (
     CHECK_S,
     MAX_SILENCE_S,
@@ -114,3 +115,14 @@ def test_a_serving_agent_is_checked_less_often() -> None:
     core.on_list(versions(3), {})
     assert core.checks(1, versions(2)) == [1]
     assert core.checks(CHECK_S, versions(2)) == [0, 1]
+
+
+def test_notes_are_no_problem_and_last_only_while_their_agent_answers() -> None:
+    core = core_with(1)
+    notes = (Note("a quota is used up", "find the scan"),)
+    core.on_status(0, 0, "", notes)
+    assert core.problem(0) == ""
+    assert core.notes(0, "tenant0") == notes
+    assert core.notes(0, "the slot's next tenant") == ()
+    core.on_silence(CHECK_S, 0)
+    assert core.notes(0, "tenant0") == ()
