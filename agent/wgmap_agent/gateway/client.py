@@ -17,6 +17,7 @@ from typing import Any, NamedTuple, Protocol, TypeAlias
 
 from wgmap.addresses import IPNetwork, prefix_from_bytes
 from wgmap.protocol.devices import (
+    SITES_PER_ANSWER,
     ChangeQuery,
     Changes,
     DeviceAnswer,
@@ -25,6 +26,9 @@ from wgmap.protocol.devices import (
     Hinted,
     PairAnswer,
     PairQuery,
+    SiteAnswer,
+    SiteEndpoint,
+    SiteQuery,
     decode_to_gateway,
     encode,
 )
@@ -44,6 +48,9 @@ MAX_PENDING_REFRESHES = 256
 # A refresh fails after so many answered polls: five minutes. A full gateway needs two for all.
 MAX_UNCONFIRMED_POLLS = 600
 MAX_AHEAD = 16_384  # answers that are newer than the feed; more than a server gives in one poll
+# A site query goes out after these numbers of answered polls, which show that there is a quorum.
+# It is given up after two minutes, because by then most sites have started a handshake themselves.
+SITE_QUERY_POLLS = (1, 2, 3, 4, 6, 8, 16, 32, 64, 128, 256)
 
 Query: TypeAlias = DeviceQuery | PairQuery
 # It gets the time, the query, and its DeviceAnswer or PairAnswer, or None if no server answered.
@@ -60,7 +67,8 @@ class ChangeSet(NamedTuple):
 class Listener(Protocol):
     """Receives the map servers' messages to a gateway that answer no device or ACL lookup.
 
-    These are the changes from polls, and hints that a device is connected at another group member.
+    These are the changes from polls, hints that a device is connected at another group member, and
+    the last endpoints of sites.
     """
 
     def on_changes(self, now: float, changes: ChangeSet) -> None:
@@ -75,6 +83,9 @@ class Listener(Protocol):
         The device may have changed since, so its data must come from a lookup.
         """
 
+    def on_site(self, now: float, site: SiteEndpoint) -> None:
+        """Handle a site's endpoint from ``list_sites``. Another server may have a newer one."""
+
 
 @dataclass(slots=True)
 class _Pending:
@@ -82,6 +93,11 @@ class _Pending:
     is_refresh: bool
     expires_at: float
     attempts: Attempts = field(default_factory=Attempts)
+
+
+class _PendingPage(NamedTuple):
+    query: SiteQuery
+    first_poll: int  # the count of answered polls when the query was made
 
 
 class _Unconfirmed(NamedTuple):
@@ -121,6 +137,7 @@ class ServerClient:
         self._refreshes: OrderedDict[Query, OnAnswer] = OrderedDict()  # not yet sent
         self._pending_refreshes = 0
         self._unconfirmed: OrderedDict[Query, _Unconfirmed] = OrderedDict()  # the oldest first
+        self._site_pages: dict[IPv6Address, _PendingPage] = {}  # by server
         self.answered_polls = 0
         self._feed_server: IPv6Address | None = None  # It has answered the last poll.
         self._poll: ChangeQuery | None = None  # while it is unanswered
@@ -189,6 +206,15 @@ class ServerClient:
         server = self._feed_server or self._schedule().servers.all[0].info.control_address
         self._datagrams.append((server, encode(hint)))
 
+    def list_sites(self) -> None:
+        """Ask for the last endpoints of the group's sites, after the next poll.
+
+        Every server is asked, because a hint goes to only one. They answer only the holder.
+        """
+        first = _PendingPage(SiteQuery(), self.answered_polls)
+        servers = self._schedule().servers.all
+        self._site_pages = {server.info.control_address: first for server in servers}
+
     def take_datagrams(self) -> list[tuple[IPv6Address, bytes]]:
         """Return and clear the datagrams for the servers' LISP port."""
         datagrams = self._datagrams
@@ -221,6 +247,8 @@ class ServerClient:
                 self._listener.on_hinted(now, message)
             case Hinted():
                 self._listener.on_outdated_hint(now, message)
+            case SiteAnswer():
+                self._on_sites(now, source, message)
 
     def _attempt(self, now: float, query: Query | ChangeQuery, attempts: Attempts) -> float:
         """Send a request to the next map servers; return the time of its retransmission."""
@@ -289,6 +317,28 @@ class ServerClient:
             self._pending_refreshes -= pending.is_refresh
         return pending
 
+    # The endpoints of sites
+
+    def _send_site_queries(self) -> None:
+        for server, page in list(self._site_pages.items()):
+            polls = self.answered_polls - page.first_poll
+            if polls in SITE_QUERY_POLLS:
+                self._datagrams.append((server, encode(page.query)))
+            elif polls > SITE_QUERY_POLLS[-1]:
+                del self._site_pages[server]
+
+    def _on_sites(self, now: float, source: IPv6Address, answer: SiteAnswer) -> None:
+        page = self._site_pages.get(source)
+        if page is None or page.query.after != answer.after:
+            return
+        del self._site_pages[source]
+        for site in answer.sites:
+            self._listener.on_site(now, site)
+        if len(answer.sites) == SITES_PER_ANSWER:
+            query = SiteQuery(answer.sites[-1].key)
+            self._site_pages[source] = _PendingPage(query, self.answered_polls)
+            self._datagrams.append((source, encode(query)))
+
     # The feed of changes
 
     def _is_current(self, query: Query, index: int) -> bool:
@@ -325,6 +375,7 @@ class ServerClient:
         self.answered_at = now
         self.answered_polls += 1
         self._fail_overdue_refreshes(now)
+        self._send_site_queries()
 
     def _forget_ahead(self, before: float) -> None:
         """Forget the log indexes of answers that were newer than the last poll when they came.

@@ -178,6 +178,10 @@ def _hint(ends: Ends) -> bytes:
     return devices.encode(devices.Hint(bytes(estate.DEVICE_KEY), *endpoint, initiation))
 
 
+def _site_query(_: Ends) -> bytes:
+    return devices.encode(devices.SiteQuery())
+
+
 def _join(_: Ends) -> bytes:
     return joining.encode(joining.Request(os.urandom(32), "x" * joining.MAX_HOST))
 
@@ -222,6 +226,7 @@ ATTACKS = (
     MessageAttack("most questions", partial(_lookup, questions=MAX_QUESTIONS), _REPLY, copies=1),
     MessageAttack("change query", _change_query, devices.MESSAGE),
     MessageAttack("hint", _hint),
+    MessageAttack("site query", _site_query),
     MessageAttack("dense request", _dense(codec.TYPE_MAP_REQUEST, 12), copies=2),
     MessageAttack("dense reply", _dense(codec.TYPE_MAP_REPLY, 22)),
     MessageAttack("dense registration", _dense(codec.TYPE_MAP_REGISTER, 26), copies=2),

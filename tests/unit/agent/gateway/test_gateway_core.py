@@ -23,6 +23,8 @@ from wgmap.protocol.devices import (
     DeviceQuery,
     Hint,
     Hinted,
+    SiteEndpoint,
+    SiteQuery,
 )
 from wgmap.protocol.trust import Kind, Trust
 from wgmap.wg.interface import PeerConfig, PeerState
@@ -485,6 +487,88 @@ def test_the_standby_learns_a_devices_new_endpoint_unless_it_is_link_local_or_mu
         world.holder.change(key.public, endpoint=endpoint)
         world.run(2.1)
         assert world.standby.peers[key.public].endpoint == ELSEWHERE
+
+
+def restart_without_peers(world: World) -> None:
+    world.holder = Member(1, world.now, is_holder=True)
+    world.standby = Member(2, world.now, is_holder=False)
+
+
+def enrol_site(world: World, number: int) -> PrivateKey:
+    key = PrivateKey.generate()
+    prefixes = str(POOL[number]), f"10.66.{130 + number}.0/24"
+    world.server.enrol(gateway_server.device(name_of(key.public), bytes(key.public), *prefixes))
+    return key
+
+
+def site_at(key: PrivateKey, endpoint: Endpoint, age_s: float) -> SiteEndpoint:
+    return SiteEndpoint(bytes(key.public), endpoint.address.packed, endpoint.port, age_s)
+
+
+@pytest.mark.parametrize("count", [2 * protocol.SITES_PER_ANSWER, 40])
+def test_a_restarted_holder_calls_each_site_of_several_pages_once(world: World, count: int) -> None:
+    endpoints = [Endpoint(HOME.address, number) for number in range(2, 2 + count)]
+    for endpoint in endpoints:
+        key = enrol_site(world, endpoint.port).public
+        hint = Hint(bytes(key), endpoint.address.packed, endpoint.port)
+        world.server.receive(world.now, 1, protocol.encode(hint))
+    restart_without_peers(world)
+    world.run(1)
+    assert Counter(world.holder.called) == Counter(endpoints)
+    assert not world.standby.called
+
+
+@pytest.mark.parametrize("pause_s", [0.0, 0.1], ids=["during the lookup", "after it"])
+def test_only_a_newer_endpoint_of_a_site_replaces_the_one_from_another_server(
+    world: World, pause_s: float
+) -> None:
+    key = enrol_site(world, 10)
+    for endpoint, age_s in ((ELSEWHERE, 50.0), (HOME, 5.0), (ELSEWHERE, 20.0)):
+        world.holder.core.on_site(world.now, site_at(key, endpoint, age_s))
+        world.run(pause_s)
+    world.run(0.1)
+    assert world.holder.called == ([ELSEWHERE, HOME] if pause_s else [HOME])
+
+
+@pytest.mark.parametrize("pause_s", [0.0, 0.1], ids=["during the lookup", "after it"])
+def test_a_site_that_has_started_a_handshake_is_not_called(world: World, pause_s: float) -> None:
+    key = enrol_site(world, 10)
+    world.initiate(key)
+    world.run(pause_s)
+    world.holder.core.on_site(world.now, site_at(key, ELSEWHERE, 0.0))
+    world.run(0.1)
+    assert (world.holder.answered, world.holder.called) == ([HOME], [])
+
+
+def test_a_server_does_not_move_a_site_that_has_answered_its_call(world: World) -> None:
+    key = enrol_site(world, 10)
+    world.holder.core.on_site(world.now, site_at(key, HOME, 50.0))
+    world.run(0.1)
+    world.holder.change(key.public, last_handshake=world.now)
+    world.run(1.1)
+    world.holder.core.on_site(world.now, site_at(key, ELSEWHERE, 0.0))
+    world.run(0.1)
+    assert world.holder.called == [HOME]
+
+
+def test_a_server_that_ignores_site_queries_as_release_0_3_does_gets_only_a_few(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    queries = []
+    receive = world.server.receive
+
+    def receive_others(now: float, member: int, data: bytes) -> list[tuple[int, bytes]]:
+        if not isinstance(protocol.decode_to_server(data), SiteQuery):
+            return receive(now, member, data)
+        queries.append(data)
+        return []
+
+    monkeypatch.setattr(world.server, "receive", receive_others)
+    restart_without_peers(world)
+    world.connect(enrol_site(world, 10))
+    assert world.holder.core.count_connected() == 1
+    world.run(300)
+    assert len(queries) == len(SERVERS) * len(client.SITE_QUERY_POLLS)
 
 
 def test_wireguard_peers_changed_by_another_program_are_restored(world: World) -> None:

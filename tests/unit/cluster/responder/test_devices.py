@@ -35,6 +35,9 @@ from wgmap.protocol.devices import (
     Hinted,
     PairAnswer,
     PairQuery,
+    SiteAnswer,
+    SiteEndpoint,
+    SiteQuery,
 )
 from wgmap.protocol.grants import Grant, Service, parse_grants
 from wgmap_cluster.responder.actions import Action
@@ -172,6 +175,17 @@ def test_only_the_holder_of_its_group_reports_the_bytes_of_a_device() -> None:
     tell(network, "a1", replace(HINT, key=key("d11")))
     actions = network.service.on_replica_message(DeviceUsageQuery(5, (10, 11)), network.now + 2)
     assert actions == [DeviceUsageReply(5, {10: DeviceUsage(1, most, most - 1, 2.0)})]
+
+
+def test_only_the_holder_learns_endpoints_and_only_those_of_its_own_sites() -> None:
+    network = start(device("d11", "", "10.66.130.0/24"), device("d12", "", "10.66.131.0/24", of=51))
+    for name in ("d10", "d11", "d12"):
+        tell(network, "a1", replace(HINT, key=key(name)))
+    tell(network, "a2", replace(HINT, key=key("d11"), port=666))
+    site = SiteEndpoint(key("d11"), HINT.address, HINT.port, 0.0)
+    assert tell(network, "a1", SiteQuery()) == [SiteAnswer(b"", (site,))]
+    assert not tell(network, "a2", SiteQuery())
+    assert not tell(network, "a3", SiteQuery())
 
 
 def test_the_change_feed_lists_each_change_once() -> None:
