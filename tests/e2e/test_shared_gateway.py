@@ -77,6 +77,12 @@ WITNESS = f"""table ip witness {{
         ip saddr {FLOATING} meta l4proto udp counter name gateway_out
     }}
 }}"""
+NO_INITIATIONS = f"""table ip idle {{
+    chain sent {{
+        type filter hook output priority 0
+        ip daddr {FLOATING} meta l4proto udp @th,64,8 1 drop
+    }}
+}}"""
 # Two LANs. The lab's devices are behind 192.168.1.0/24.
 EAST = "192.168.88"
 WEST = "192.168.178"
@@ -641,7 +647,26 @@ def test_two_stock_routers_keep_their_lans(gateway: SharedGateway, tmp_path: Pat
         wait_until(lambda: WEST not in inside.ip("route", "show", "dev", "wgm-gateway"), "no route")
         wait_for_ping(east, host)
         assert not answers_ping(west, host)
+
+        # A new gateway must call the router, because that starts no handshake any more.
+        Namespace(router.netns).run("nft", NO_INITIATIONS)
+        replace_namespaces(gateway, "acme")
+        wait_for_ping(host, east)
+        reconnect(gateway, "acme")
     wait_until_working(gateway, *TENANTS)
+
+
+def replace_namespaces(gateway: SharedGateway, tenant: str) -> None:
+    """Let both machines lose a tenant's state at the same time, as in a power failure."""
+    active = holder(gateway)
+    old_pid = active.pid(tenant)
+    link = link_of(active.slot(tenant))
+    for machine in gateway.machines:
+        machine.stop()
+        machine.namespace.ip("link", "delete", link.name)
+    for machine in gateway.machines:
+        machine.start()
+    wait_for_new_agent(active, tenant, old_pid)
 
 
 def answers_ping(client: End, server: End) -> bool:

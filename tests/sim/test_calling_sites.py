@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 from ipaddress import IPv6Address
-from typing import Any
 
 import pytest
 
@@ -50,7 +49,10 @@ def divert_hints(site: Site, receiver: Responder) -> None:
 
 
 def ignore(server: Responder, method: str, is_lost: Callable[[IPv6Address, bytes], bool]) -> None:
-    def serve(member: IPv6Address, data: bytes, real: Any = getattr(server, method)) -> None:
+    """Let a server lose some of the messages that one of its methods would get."""
+    real = getattr(server, method)
+
+    def serve(member: IPv6Address, data: bytes) -> None:
         if not is_lost(member, data):
             real(member, data)
 
