@@ -29,7 +29,7 @@ from wgmap.net.errors import NetworkError
 from wgmap.net.iproute import Network
 from wgmap.net.netlink import NETLINK_NETFILTER, Netlink
 from wgmap.net.nftables import nftsets
-from wgmap.protocol.devices import Device, Hinted
+from wgmap.protocol.devices import Device, Hinted, SiteEndpoint
 from wgmap.protocol.grants import EVERYTHING
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.core.packet import with_checksum
@@ -143,6 +143,9 @@ class Agent(threading.Thread):
         raise AssertionError(now, hinted)
 
     on_outdated_hint = on_hinted
+
+    def on_site(self, now: float, site: SiteEndpoint) -> None:
+        raise AssertionError(now, site)
 
     def call(self, function: Callable[[], T]) -> T:
         async def run() -> T:

@@ -7,7 +7,7 @@ import pytest
 
 from support.builders.gateway_server import GROUP, GatewayServer, device, host
 from wgmap.addresses import IPAddress
-from wgmap.protocol.devices import Hinted
+from wgmap.protocol.devices import Hinted, SiteEndpoint
 from wgmap_agent.core.schedule import Timers
 from wgmap_agent.gateway import pairs as limits
 from wgmap_agent.gateway.client import POLL_INTERVAL_S, ChangeSet
@@ -68,6 +68,9 @@ class Gateway:
         raise AssertionError(now, hinted)
 
     on_outdated_hint = on_hinted
+
+    def on_site(self, now: float, site: SiteEndpoint) -> None:
+        raise AssertionError(now, site)
 
     def allow(self, source: str, destination: str, services: str) -> None:
         """Change the rule for two selectors, and run until a poll has reported that."""
