@@ -210,16 +210,17 @@ responses. Errors follow RFC 9457.
 
 - **Paging.** The header `Total-Count` gives the number of results, and `Link` the next page,
   relative to the URL of the request.
-- **Conditional changes.** Send a peer's or tenant's `ETag` as `If-Match`. If it has changed
-  since, the status is 412.
+- **Conditional changes.** Send the `ETag` of a peer, group, tenant or policy as `If-Match`.
+  If it has changed since, the status is 412.
 - **Events.** `GET /v1/events?follow=1` streams JSON lines. A client
   [continues](../customers/provisioning.md#follow-the-events) with `Last-Event-ID`.
   One token can hold 8 streams. Tokens share no limit on streams, so one cannot lock out another.
 - **Tenants.** A token with a tenant may use only the routes that are marked for tenants, and
   sees only that tenant. Elsewhere `tenant` is a tenant's name. It can be left out if only
   one tenant has a peer of that name; new peers and invitations are then in `default`.
-- **Idempotency.** Every change
-  [can be repeated](../customers/provisioning.md#repeat-a-request) without harm.
+- **Repetitions.** A request without an answer may take effect later, so
+  [send `If-Match`](../customers/provisioning.md#repeat-a-request) if it may give a right.
+  A change is dropped if its connection is closed before it begins.
 - **Rate limits.** A token may send 50 requests per second, on 16 connections; beyond that the
   status is 429. All tokens of a tenant together have twice that, and may send 2 MB on one
   connection.

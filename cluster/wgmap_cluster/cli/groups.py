@@ -151,7 +151,10 @@ def set_group(
         clear_list(changes, "tags", "--no-tags")
     require_change(changes)
     registrar = registrar_for(client, tenant)
-    confirm_tags(client, peer_path(current_name, registrar.tenant, "/diff"), changes, yes=yes)
+    diff_path = peer_path(current_name, registrar.tenant, "/diff")
+    previewed = confirm_tags(client, diff_path, changes, yes=yes)
+    if revision is None:
+        revision = previewed
     view: ChangedGroupView = registrar.set_group(current_name, changes, revision)
     return Report(view, _format_group(view), warnings=view["warnings"])
 

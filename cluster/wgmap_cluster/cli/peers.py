@@ -249,7 +249,10 @@ def set_peer(
     if no_tags:
         clear_list(changes, "tags", "--no-tags")
     require_change(changes)
-    confirm_tags(client, peer_path(current_name, registrar.tenant, "/diff"), changes, yes=yes)
+    diff_path = peer_path(current_name, registrar.tenant, "/diff")
+    previewed = confirm_tags(client, diff_path, changes, yes=yes)
+    if revision is None:
+        revision = previewed
     result: SetView = registrar.set_peer(current_name, changes, revision)
     value = {**result["peer"], "changed": result["changed"]}
     return Report(value, _format_change(result, changes), warnings=result["warnings"])
@@ -338,6 +341,8 @@ def suspend_peer(client: Client, name: str, tenant: str | None, revision: int | 
 @with_client
 def resume_peer(client: Client, name: str, tenant: str | None, revision: int | None) -> Report:
     """Let a suspended peer connect again."""
+    if revision is None:
+        revision = client.read_etag(peer_path(name, tenant))
     result = client.change("POST", peer_path(name, tenant, "/resume"), {}, revision)
     return confirmed_report(result, "resumed")
 

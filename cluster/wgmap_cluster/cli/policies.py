@@ -98,9 +98,10 @@ def show_policy(client: Client, tenant: str | None) -> Report:
 @with_client
 def remove_policy(client: Client, tenant: str | None, yes: bool) -> Report:
     """Remove the policy, so that every peer reaches every other again."""
-    confirm(client, "Remove the policy, and let every peer reach every other?", yes=yes)
     path = with_query(_PATH, given({"tenant": tenant}))
-    return confirmed_report(client.change("DELETE", path, {}), "removed")
+    etag = client.read_etag(path)
+    confirm(client, "Remove the policy, and let every peer reach every other?", yes=yes)
+    return confirmed_report(client.change("DELETE", path, {}, etag), "removed")
 
 
 @policy.command("why")

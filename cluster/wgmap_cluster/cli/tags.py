@@ -34,15 +34,17 @@ tag_change_options = combine(
 )
 
 
-def confirm_tags(client: Client, diff_path: str, changes: Mapping[str, Any], *, yes: bool) -> None:
+def confirm_tags(client: Client, diff_path: str, changes: Mapping[str, Any], *, yes: bool) -> int | None:
     """Preview a tag change, and ask for confirmation. Raises WgmapError if it is declined.
 
     The preview lists the pairs of peers that would lose access, and the tags that ``--tag`` would
     remove. If there are none, nothing is printed.
+
+    Returns the revision of the peer that was previewed, or None if no tag changes.
     """
     body = {field: changes[field] for field in _FIELDS if field in changes}
     if not body:
-        return
+        return None
     view: TagDiffView = client.change("POST", diff_path, body)
     lines = list(format_losses(view))
     if body.get("tags") and view["removed"]:
@@ -51,3 +53,4 @@ def confirm_tags(client: Client, diff_path: str, changes: Mapping[str, Any], *, 
         client.progress.stop()
         click.echo("\n".join(lines), err=True)
         confirm(client, "Change the tags?", yes=yes)
+    return int(view["revision"])

@@ -181,7 +181,7 @@ def set_tenant(
     if no_pool:
         clear_list(changes, "pool", "--no-pool")
     require_change(changes)
-    view = client.change("PATCH", _path(tenant), changes, etag)
+    view = client.change("PATCH", _path(tenant), changes, etag or client.read_etag(_path(tenant)))
     needs_signing = view["signed"] and SIGNED_SETTINGS & changes.keys()
     notices = [SIGN_AGAIN] if needs_signing else []
     if count := view["outdated_devices"]:
@@ -207,7 +207,8 @@ def suspend_tenant(client: Client, tenant: str) -> Report:
 @with_client
 def resume_tenant(client: Client, tenant: str) -> Report:
     """Let a suspended tenant's peers connect again."""
-    return confirmed_report(client.change("POST", f"{_path(tenant)}/resume", {}), "resumed")
+    etag = client.read_etag(_path(tenant))
+    return confirmed_report(client.change("POST", f"{_path(tenant)}/resume", {}, etag), "resumed")
 
 
 @tenants.command("delete")

@@ -43,15 +43,20 @@ def set_suspended(state: State, command: commands.SetSuspended) -> Applied:
 
     A suspension by the cluster's operators also *locks* the peer: its tenant cannot change or
     resume it.
+
+    A repeated suspension raises the revision, so that it outlasts a resumption that was decided
+    before it and is still under way.
     """
     peer = _find(state, command.name, command.tenant)
     if peer.revoked:
         raise RefusedError(Reason.REVOKED, f"{peer.name}; invite its host again")
-    locked = command.suspended and (peer.locked or acting_tenant(state, command) is None)
-    if (peer.suspended, peer.locked) == (command.suspended, locked):
-        return Applied(subjects=0)
-    check_revision(peer, command.if_match)
+    by_operator = acting_tenant(state, command) is None
+    locked = command.suspended and (peer.locked or by_operator)
     new = replace(peer, suspended=command.suspended, locked=locked, revision=peer.revision + 1)
+    if (peer.suspended, peer.locked) == (command.suspended, locked):
+        is_renewed = peer.suspended and (by_operator or not peer.locked)
+        return Applied((new,) if is_renewed else (), subjects=0)
+    check_revision(peer, command.if_match)
     if command.suspended and peer.suspended:  # Only the lock is new.
         entry = "suspend", peer.name, "locked", peer.tenant
         return Applied((new, *record(state, command.origin, entry)))

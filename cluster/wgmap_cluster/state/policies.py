@@ -5,21 +5,38 @@ effect. One last command activates them. A tenant keeps the chunks of its policy
 latest upload.
 """
 
+import re
 from hashlib import sha256
+
+from msgspec.structs import replace
 
 from wgmap_cluster.state import commands
 from wgmap_cluster.state.audit import record
 from wgmap_cluster.state.commands import Applied, Reason, RefusedError
 from wgmap_cluster.state.rows import Policy, Row, tombstone
 from wgmap_cluster.state.state import State
-from wgmap_cluster.state.tenants import ETAG_BYTES, require_tenant
+from wgmap_cluster.state.tenants import ETAG_BYTES, require_tenant, short_hash
 
 NO_POLICY = 0  # the ETag of a tenant without a policy
 
 
 def etag(policy: Policy | None) -> int:
-    """Return the ETag of a tenant's policy."""
+    """Return the ETag of a tenant's policy, which is new even if an earlier content returns.
+
+    Only NO_POLICY returns. A request that was decided on it gives no right, because without a
+    policy everything is allowed.
+    """
+    return NO_POLICY if policy is None else short_hash(policy.digest, policy.applied_at) + 1
+
+
+def content_hash(policy: Policy | None) -> int:
+    """Return a hash of a policy's content, which is its ETag in release 0.3."""
     return NO_POLICY if policy is None else int.from_bytes(policy.digest[:ETAG_BYTES]) + 1
+
+
+def in_seconds(wall: str) -> str:
+    """Return an RFC 3339 time without its fraction of a second, which only ``etag`` needs."""
+    return re.sub(r"\.[0-9]+", "", wall)
 
 
 def content(state: State, tenant: int, digest: bytes) -> bytes:
@@ -46,7 +63,7 @@ def set_policy(state: State, command: commands.SetPolicy) -> Applied:
     old = state.policies.get(number)
     if command.digest == (old.digest if old else b""):
         return Applied(subjects=0)
-    if command.if_match not in {None, etag(old)}:
+    if command.if_etag not in {None, etag(old)} or command.if_match not in {None, content_hash(old)}:
         detail = f"the policy of tenant {tenant.name}; compare with it again"
         raise RefusedError(Reason.CHANGED, detail)
     origin = command.origin
@@ -58,6 +75,7 @@ def set_policy(state: State, command: commands.SetPolicy) -> Applied:
     else:
         raise RefusedError(Reason.CHANGED, "another policy was uploaded at the same time; retry")
     action = "apply policy" if command.digest else "remove policy"
+    origin = replace(origin, wall=in_seconds(origin.wall))
     audit_rows = record(state, origin, (action, tenant.name, command.summary, number))
     return Applied((row, *_discard_chunks(state, number, {command.digest}), *audit_rows))
 

@@ -18,23 +18,30 @@ from wgmap_cluster.state.commands import Applied, Reason, RefusedError
 from wgmap_cluster.state.prefixes import text
 from wgmap_cluster.state.rows import Invitation, Peer, Row, filter_rows
 from wgmap_cluster.state.state import State
-from wgmap_cluster.state.tenants import require_tenant
+from wgmap_cluster.state.tenants import check_etag, require_tenant, revised
 
 _ADVICE = "ask the cluster's operator to resume it"
 
 
 def suspend_tenant(state: State, command: commands.SuspendTenant) -> Applied:
-    """Suspend or resume a tenant. Peers that were suspended individually stay suspended."""
+    """Suspend or resume a tenant. Peers that were suspended individually stay suspended.
+
+    A repeated suspension gives the tenant a new ETag, so that it outlasts a resumption that was
+    decided before it and is still under way.
+    """
     old = require_tenant(state, command.tenant)
     if old.suspended == command.suspended:
-        return Applied(subjects=0)
+        return Applied((revised(old),) if old.suspended else (), subjects=0)
+    check_etag(old, command.if_etag)
     if old.deleting:
         advice = f"finish that with wgmap tenant delete {old.name} --with-peers"
         raise RefusedError(Reason.DELETING, advice)
     if command.suspended:
         new = replace(old, suspended=True)
     else:
-        new = replace(old, suspended=False, resumed_at=state.cluster.clock)
+        # The replicated clock may not have advanced since the last resumption.
+        resumed_at = max(state.cluster.clock, revised(old).resumed_at)
+        new = replace(old, suspended=False, resumed_at=resumed_at)
     action = "suspend tenant" if command.suspended else "resume tenant"
     return Applied((new, *record(state, command.origin, (action, old.name, "", old.number))))
 

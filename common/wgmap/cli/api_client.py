@@ -31,6 +31,9 @@ MAX_RATE_LIMIT_WAIT_S = 300
 CHANGE_TIMEOUT_S = 150.0
 CHUNK_BYTES = 64 * 1024
 MAX_RESPONSE_BYTES = 1 << 30  # A list of 100,000 peers or mappings has about 30 MB.
+# The header that marks a change which another server may have made already. If all of its values
+# are in effect, the server then answers 200 although If-Match names the state before the change.
+REPETITION = "Wgmap-Repetition"
 _ERRORS_BY_STATUS: dict[int, type[WgmapError]] = {
     ConfigError.http_status: ConfigError,
     NotFoundError.http_status: NotFoundError,
@@ -121,9 +124,12 @@ def url_targets(urls: Iterable[str], ca: Path | None) -> list[UrlTarget]:
 class Client:
     """A client of the admin API, with failover between servers and a connection per request.
 
-    Every change can be repeated without harm, so a request goes to the next server even if the
-    last one may have received it. All methods raise the WgmapError that matches the response's
-    status, or UnavailableError if no server can be reached. JSON is decoded by ``text.loads``.
+    A request goes to the next server even if the last one may have received it, so one of its
+    copies can arrive after later changes. A change that may give a right must therefore name the
+    state on which it was decided: see ``read_etag`` and ``change``.
+
+    All methods raise the WgmapError that matches the response's status, or UnavailableError if no
+    server can be reached. JSON is decoded by ``text.loads``.
     """
 
     def __init__(
@@ -182,6 +188,17 @@ class Client:
         with self._request(method, path, data, CHANGE_TIMEOUT_S, headers) as response:
             return _read_json(response)
 
+    def read_etag(self, path: str) -> int:
+        """Return the ETag of a peer, a group, a tenant or a policy, for ``change``.
+
+        It is taken from the body, because a proxy may drop the header.
+        """
+        view = self.get(path)
+        etag = view.get("revision", view.get("etag"))
+        if not isinstance(etag, int):
+            raise WgmapError(f"not done: the server's answer to GET {path} has no revision")
+        return etag
+
     def receive(
         self,
         path: str,
@@ -205,7 +222,6 @@ class Client:
             headers["Authorization"] = f"Bearer {token}"
         is_repeatable = not isinstance(body, Iterator)
         failures: list[str] = []
-        may_be_done = False
         for remaining in reversed(range(len(self.targets))):
             has_yielded = False
             try:
@@ -220,9 +236,12 @@ class Client:
                 is_unsent = isinstance(error, _NotConnectedError)
                 if has_yielded or not remaining or not (is_repeatable or is_unsent):
                     raise UnavailableError("; ".join(dict.fromkeys(failures))) from error
-                may_be_done |= method != "GET" and not is_unsent
+                if method != "GET" and not is_unsent:
+                    headers[REPETITION] = "true"
             except (NotFoundError, ConflictError) as error:
-                if may_be_done:  # A repeated deletion, for example, finds nothing to delete.
+                if isinstance(error, ChangedError):
+                    error.args = (f"{error}; look at it again before you repeat the command",)
+                if REPETITION in headers:  # A repeated deletion, for example, finds nothing to delete.
                     error.args = (f"{error}; but this was a repetition, after: {failures[-1]}",)
                 raise
             self.targets.append(self.targets.pop(0))

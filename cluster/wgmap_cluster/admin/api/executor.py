@@ -94,7 +94,7 @@ class Executor:
 
         Raises ConfigError if the command is invalid in itself, ConflictError or NotFoundError if it
         does not fit the state, and UnavailableError without a quorum. In the last case the command
-        may still take effect, as the message says; repeating it is harmless. Raises TooFastError
+        may still take effect, as the message says. Raises TooFastError
         while a tenant has exhausted its quota of log writes.
         """
         # The request's own barrier may be old by now, or a command before this one has lost a race.

@@ -11,6 +11,7 @@ from pydantic import TypeAdapter
 from typing_extensions import TypedDict
 
 from wgmap import __version__
+from wgmap.cli.api_client import REPETITION
 from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.paging import Page
 from wgmap_cluster.admin.api.route import (
@@ -187,7 +188,12 @@ def _headers(route: Route) -> list[Json]:
         return []
     schema = {"type": "string", "pattern": IF_MATCH.pattern}
     text = "Only if its ETag is still this one."
-    return [{"name": "If-Match", "in": "header", "description": text, "schema": schema}]
+    headers = [{"name": "If-Match", "in": "header", "description": text, "schema": schema}]
+    if "is_repetition" in route.hints:
+        text = "With true, a stale If-Match is no error if the request would change nothing."
+        schema = {"type": "string"}
+        headers.append({"name": REPETITION, "in": "header", "description": text, "schema": schema})
+    return headers
 
 
 def _responses(route: Route, schemas: Json) -> Json:

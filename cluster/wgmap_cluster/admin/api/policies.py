@@ -7,6 +7,7 @@ from hashlib import sha256
 from operator import itemgetter
 from typing import Annotated, TypeAlias
 
+from msgspec.structs import replace
 from pydantic import Field, StrictStr
 from typing_extensions import TypedDict
 
@@ -29,6 +30,7 @@ from wgmap_cluster.admin.policy_child import PolicyChildren
 from wgmap_cluster.admin.policy_diff import RuleChanges
 from wgmap_cluster.admin.policy_jobs import Compared, Explain, LossView, Parse, Subject
 from wgmap_cluster.admin.responders import Responders
+from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.policy import file
 from wgmap_cluster.policy.ends import End, peer_with
 from wgmap_cluster.policy.explain import Explanation
@@ -38,6 +40,7 @@ from wgmap_cluster.state.commands import Origin, PutPolicyPiece, SetPolicy
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.prefixes import host
 from wgmap_cluster.state.rows import MAX_POLICY_CHUNKS, POLICY_CHUNK_BYTES, Peer, PolicyPiece, Role
+from wgmap_cluster.stream.notes import ClusterTime
 
 MAX_BODY_BYTES = 2 * file.OPERATOR_LIMITS.text_bytes  # JSON escapes quotes and line ends.
 TENANT_RATE = (0.5, 20)  # comparisons and changes per second, and burst, at each server
@@ -120,15 +123,17 @@ class WhyView(TypedDict):
 class Policies:
     """The handlers of /v1/policy, and the comparison of tags under a policy."""
 
-    def __init__(
+    def __init__(  # one for each part that it needs
         self,
         machine: Machine,
+        log: OperatorsLog,
         execute: Execute,
         confirmations: Confirmations,
         meter: Meter,
         responders: Responders,
     ) -> None:
         self._machine = machine
+        self._time = ClusterTime(log)
         self._responders = responders
         self._execute = execute
         self._confirmations = confirmations
@@ -164,7 +169,7 @@ class Policies:
             "etag": policies.etag(row),
             "text": document.text if document else None,
             "rules": len(document.rule_set.rules) if document else None,
-            "applied_at": row.applied_at if row else None,
+            "applied_at": policies.in_seconds(row.applied_at) if row else None,
             "operator": row.operator if row else None,
         }
 
@@ -271,7 +276,7 @@ class Policies:
                 await self._execute(PutPolicyPiece(row, origin))
             old = self._document(number) or Document()
             summary = _summarize(old.rule_set, _decode(data).rule_set)
-            return await self._switch(SetPolicy(number, digest, summary, origin, revision))
+            return await self._switch(SetPolicy(number, digest, summary, origin, if_etag=revision))
 
     async def remove_policy(
         self,
@@ -283,7 +288,7 @@ class Policies:
         """Remove the policy of a tenant, after which every peer reaches every other."""
         async with self._admitted(caller):
             number = self._find_tenant(caller, tenant)
-            return await self._switch(SetPolicy(number, b"", "", origin, revision))
+            return await self._switch(SetPolicy(number, b"", "", origin, if_etag=revision))
 
     async def explain_connection(
         self,
@@ -350,7 +355,14 @@ class Policies:
             self._busy_tenants.remove(tenant)
 
     async def _switch(self, command: SetPolicy) -> ConfirmedView:
-        name = f"the policy of tenant {self._machine.state.tenant_label(command.tenant)}"
+        state = self._machine.state
+        # The ETag covers this time, and a content can return within a second.
+        wall = self._time.isoformat("microseconds")
+        command = replace(command, origin=replace(command.origin, wall=wall))
+        if command.if_etag is not None:  # A server of release 0.3 may decide the command.
+            current = state.policies.get(command.tenant)
+            command = replace(command, if_match=policies.content_hash(current))
+        name = f"the policy of tenant {state.tenant_label(command.tenant)}"
         return await self._confirmations.execute(command, name, for_agents=True)
 
     def _find_tenant(self, caller: Caller, tenant: int | str | None) -> int:

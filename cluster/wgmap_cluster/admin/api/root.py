@@ -87,7 +87,7 @@ class AdminApi:
         self.revocations = Revocations(machine, confirmations)
         self.mappings = Mappings(machine, log, staleness_s)
         self.tenants = Tenants(machine, log, execute, confirmations, self.fleet)
-        self.policies = Policies(machine, execute, confirmations, self.meter, responders)
+        self.policies = Policies(machine, log, execute, confirmations, self.meter, responders)
         self.tokens = Tokens(machine, log, execute, confirmations)
         self.invitations = Invitations(machine, log, execute)
         self.servers = Servers(self.name, machine, log, voters, execute, self.invitations)

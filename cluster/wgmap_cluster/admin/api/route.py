@@ -8,6 +8,7 @@ the names of its parameters say where their values come from:
 - ``origin``: the caller, for the audit trail;
 - ``caller``: the caller's rights. Only a handler with this parameter is open to tenants' tokens;
 - ``revision``: the value of If-Match (RFC 9110, 13.1.1), or None;
+- ``is_repetition``: whether the client says that another server may have made this change already;
 - ``last_event_id``: the value of Last-Event-ID, or None;
 - any other name: the path or the query, in which a parameter of type ``tuple`` may be repeated.
 
@@ -47,7 +48,7 @@ MAX_BODY_BYTES = 64 * 1024
 DIAGNOSTIC_PATHS = frozenset(
     f"/v1/{name}" for name in ("counters", "events", "history", "servers", "status", "whoami")
 )
-_SPECIAL_PARAMETERS = frozenset({"body", "caller", "chunks", "origin", "revision", "last_event_id"})
+_SPECIAL_PARAMETERS = frozenset({"body", "caller", "chunks", "origin", "revision", "is_repetition", "last_event_id"})
 
 Chunks: TypeAlias = AsyncGenerator[bytes, None]  # a streamed body of a request or a response
 

@@ -56,7 +56,7 @@ from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.placements import can_be_placed, is_leaving
 from wgmap_cluster.state.quota import byte_limit, mapping_limit, peer_limit
 from wgmap_cluster.state.rows import DEFAULT_TENANT, Placement, Role, Tenant
-from wgmap_cluster.state.tenants import etag
+from wgmap_cluster.state.tenants import etag, merge, settings_hash
 from wgmap_cluster.stream.notes import ClusterTime
 
 # A deletion waits for the hosts to report their suspension: until none has done so for IDLE_WAIT_S,
@@ -107,7 +107,7 @@ class TenantChange(Section):
     gateway_exit: StrictBool | None = None  # whether that forwards to the Internet for the tenant
     device_pool: Prefixes | None = None  # of its devices there; by default the overlay's last /24
 
-    def command(self, number: int | None, origin: Origin, etag: int | None = None) -> SetTenant:
+    def command(self, number: int | None, origin: Origin) -> SetTenant:
         """Return the command that makes these changes. A number of None adds a tenant."""
         return SetTenant(
             number,
@@ -124,7 +124,6 @@ class TenantChange(Section):
             gateway=self.gateway,
             gateway_exit=self.gateway_exit,
             device_pool=None if self.device_pool is None else pack_prefixes(self.device_pool),
-            if_match=etag,
         )
 
 
@@ -166,7 +165,7 @@ class TenantView(TypedDict):
     can_be_placed: bool  # whether a shared gateway awaits its first device
     gateway_exit: bool
     device_pool: list[str]  # the setting; its group has the pool that is in use
-    etag: int  # a hash of its identity and its settings
+    etag: int  # new after every change, suspension and resumption
 
 
 class AddedTenantView(TenantView):
@@ -192,6 +191,12 @@ class DeletedTenantView(TenantView):
 
 def _state_of(row: Tenant) -> TenantState:
     return "deleting" if row.deleting else "suspended" if row.suspended else "active"
+
+
+def _require_etag(revision: int | None, row: Tenant) -> None:
+    """Raise ChangedError if a request's If-Match is given, and is not the tenant's ETag."""
+    if revision not in (None, etag(row)):
+        raise ChangedError(f"{Reason.CHANGED}: tenant {row.name} is at tag {etag(row)}")
 
 
 def _position(rank: int, name: str) -> tuple[int, str]:
@@ -285,7 +290,7 @@ class Tenants:
                 return self._fleet.pool_usage(number).free
 
     async def show_tenant(self, tenant: TenantRef, caller: Caller = ROOT) -> TenantView:
-        """Show a tenant. The ETag is a hash of its identity and its settings."""
+        """Show a tenant. The ETag is new after every change, suspension and resumption."""
         await self._fleet.settle(caller.select_tenant(self._machine.state, tenant))
         state = self._machine.state
         row = state.tenant(caller.find_tenant(state, tenant))
@@ -304,11 +309,18 @@ class Tenants:
         body: TenantChange,
         origin: Origin,
         revision: int | None = None,
+        is_repetition: bool = False,
     ) -> ChangedTenantView:
         """Change the settings of a tenant. If it leaves a shared gateway, wait for the machines."""
-        number = self._find(tenant, revision)
+        row = self._find(tenant)
+        number = row.number
+        command = body.command(number, origin)
+        if revision is not None:
+            if not (is_repetition and merge(row, command) == row):
+                _require_etag(revision, row)
+            command = replace(command, if_etag=etag(row), if_match=settings_hash(row))
         old = await self.show_tenant(number)
-        await self._execute(body.command(number, origin, revision))
+        await self._execute(command)
         state = self._machine.state
         left = state.placement(number) if is_leaving(state, number) else None
         while is_leaving(self._machine.state, number):
@@ -340,30 +352,24 @@ class Tenants:
         self, tenant: TenantRef, origin: Origin, revision: int | None = None
     ) -> ConfirmedView:
         """Cut all peers of a tenant off until it is resumed. Its tokens can then only read."""
-        number = self._find(tenant, revision)
-        return await self._set_suspended(number, origin, suspended=True)
+        command = SuspendTenant(self._find(tenant).number, True, origin, revision)
+        return await self._set_suspended(command)
 
     async def resume_tenant(
         self, tenant: TenantRef, origin: Origin, revision: int | None = None
     ) -> ConfirmedView:
         """Resume a suspended tenant. Peers that were suspended individually stay suspended."""
-        number = self._find(tenant, revision)
-        return await self._set_suspended(number, origin, suspended=False)
+        command = SuspendTenant(self._find(tenant).number, False, origin, revision)
+        return await self._set_suspended(command)
 
-    def _find(self, tenant: int | str, revision: int | None) -> int:
-        """Return a tenant's number. Raises ChangedError if ``revision`` is not its ETag."""
+    def _find(self, tenant: int | str) -> Tenant:
         state = self._machine.state
         row = state.tenant(ROOT.find_tenant(state, tenant))
         assert row is not None, "it was found"
-        if revision not in (None, etag(row)):
-            raise ChangedError(f"{Reason.CHANGED}: tenant {row.name} is at tag {etag(row)}")
-        return row.number
+        return row
 
-    async def _set_suspended(
-        self, number: int, origin: Origin, *, suspended: bool
-    ) -> ConfirmedView:
-        command = SuspendTenant(number, suspended, origin)
-        name = self._machine.state.tenant_label(number)
+    async def _set_suspended(self, command: SuspendTenant) -> ConfirmedView:
+        name = self._machine.state.tenant_label(command.tenant)
         return await self._confirmations.execute(command, name, for_agents=True)
 
     async def delete_tenant(
@@ -378,13 +384,18 @@ class Tenants:
         With `with_peers` it is suspended first, and its peers go too. Repeat a request that was
         interrupted.
         """
-        number = self._find(tenant, revision)
+        row = self._find(tenant)
+        number = row.number
+        # An interrupted deletion has suspended the tenant, and is repeated with the earlier ETag.
+        if not (with_peers and revision == etag(replace(row, suspended=False))):
+            _require_etag(revision, row)
         view = await self.show_tenant(number)
         placement = self._machine.state.placement(number)
         hosts = 0
         seats: list[int] = []
         if with_peers and number != DEFAULT_TENANT.number:
-            await self._execute(SuspendTenant(number, True, origin))
+            if not row.suspended:
+                await self._execute(SuspendTenant(number, True, origin))
             hosts = await self._wait_for_hosts(number)
             seats = await self._wait_for_seats(self._machine.state.placement(number))
         while self._machine.state.tenant(number):

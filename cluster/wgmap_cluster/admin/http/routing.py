@@ -20,6 +20,7 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 from pydantic import ValidationError
 
+from wgmap.cli.api_client import REPETITION
 from wgmap.clock import now
 from wgmap.config import describe_validation_error
 from wgmap.daemon.log import Log
@@ -78,6 +79,8 @@ def make_handler(route: Route, barrier: ReadBarrier) -> Handler:
         is_confirmed = await _pass_barrier(route, barrier, request[CALLER])
         if AUTHORIZE in request:
             await request[AUTHORIZE](is_confirmed)
+        if route.method != "GET":
+            _require_connection(request)
         headers = {}
         if route.position:  # It is read first, so the answer reflects all events up to it.
             headers[LAST_EVENT_ID] = route.position(request[CALLER], arguments.get("tenant"))
@@ -87,6 +90,16 @@ def make_handler(route: Route, barrier: ReadBarrier) -> Handler:
         return await _respond(route, request, result, headers)
 
     return handle
+
+
+def _require_connection(request: web.Request) -> None:
+    """Raise UnavailableError if the client has closed its connection.
+
+    A server that was paused finds old requests in its sockets. Their clients have given up, and
+    may have made later changes at another server, which the old requests would undo.
+    """
+    if request.transport is None or request.transport.is_closing():
+        raise UnavailableError("not done: the client has closed its connection")
 
 
 async def _pass_barrier(route: Route, barrier: ReadBarrier, caller: Caller) -> bool:
@@ -152,6 +165,8 @@ async def _special_arguments(route: Route, request: web.Request) -> dict[str, An
         arguments["chunks"] = _stream_body(request)
     if "revision" in route.hints:
         arguments["revision"] = _parse_if_match(request.headers.get("If-Match", "*"))
+    if "is_repetition" in route.hints:
+        arguments["is_repetition"] = request.headers.get(REPETITION) == "true"
     if "last_event_id" in route.hints:
         arguments["last_event_id"] = request.headers.get(LAST_EVENT_ID) or None
     if "body" in route.hints:

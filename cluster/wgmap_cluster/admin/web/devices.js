@@ -95,7 +95,7 @@ export function rekey(device, done) {
       // The config is fetched first, so that no request can fail after the key has changed.
       const shown = withOwnFile(await get(devicePath(device)));
       const { publicKey, privateKey } = await key.pair();
-      await change("PATCH", peerPath(device), { device_key: publicKey });
+      await change("PATCH", peerPath(device), { device_key: publicKey }, device.revision);
       reveal(shown, privateKey);
       done();
     },

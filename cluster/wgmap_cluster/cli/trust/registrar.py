@@ -64,19 +64,23 @@ class Registrar:
         return _limit_warnings(self.client.get(f"/v1/devices/{path_segment(name)}", query))
 
     def set_peer(self, name: str, fields: Fields, revision: int | None = None) -> Any:
-        """Change a peer of any kind."""
-        path = peer_path(name, self.tenant)
-        return _limit_warnings(self.client.change("PATCH", path, fields, revision))
+        """Change a peer of any kind, if it has that revision, or else the one that it has now."""
+        return _limit_warnings(self._patch(peer_path(name, self.tenant), fields, revision))
 
     def set_group(self, name: str, fields: Fields, revision: int | None = None) -> Any:
-        """Change a group."""
-        return self.client.change("PATCH", group_path(name, self.tenant), fields, revision)
+        """Change a group, if it has that revision, or else the one that it has now."""
+        return self._patch(group_path(name, self.tenant), fields, revision)
 
     def end(self, name: str, revision: int | None, *, revokes: bool = False) -> Any:
         """Delete or revoke a peer."""
         if revokes:
             return self.client.change("POST", peer_path(name, self.tenant, "/revoke"), {}, revision)
         return self.client.change("DELETE", peer_path(name, self.tenant), {}, revision)
+
+    def _patch(self, path: str, fields: Fields, revision: int | None) -> Any:
+        if revision is None:
+            revision = self.client.read_etag(path)
+        return self.client.change("PATCH", path, fields, revision)
 
     def _post(self, path: str, fields: Fields) -> Any:
         return self.client.change("POST", path, given({**fields, "tenant": self.tenant}))

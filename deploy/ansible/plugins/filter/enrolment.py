@@ -88,6 +88,7 @@ def enrolment(agents: list[dict[str, Any]], known: str, tenants: str = "[]") -> 
             if not agent["control_key"]:  # the machine was reinstalled
                 invitations[f"{tenant}/{name}"] = [*selection, "--replace"]
             if arguments := _changes(agent, peer):
+                arguments += _condition(peer, is_signed=tenant in trust_dirs)
                 changed.append({"name": name, "arguments": [*selection, *arguments]})
     # A tenant can cause these refusals, so they must stop no other host.
     others = [agent for agent in agents if f"{agent['tenant']}/{agent['name']}" not in stopped]
@@ -150,6 +151,8 @@ def _tenants(
         if settings := _differences(agent, rows.get(tenant, _ABSENT_TENANT)):
             verb = "set" if tenant in rows else "add"
             arguments = [word for setting in settings for word in options[setting]]
+            if tenant in rows:
+                arguments.append(f"--if-match={rows[tenant]['etag']}")
             commands.append([verb, tenant, *arguments])
     return commands, disagreements
 
@@ -246,6 +249,18 @@ def _changes(agent: dict[str, Any], peer: dict[str, Any]) -> list[str]:
     if group.lower() != (peer["group"] or "").lower():
         arguments += ["--group", group] if group else ["--no-group"]
     return arguments
+
+
+def _condition(peer: dict[str, Any], *, is_signed: bool) -> list[str]:
+    """Return the option that makes ``wgmap peer set`` fail if the compared peer has changed.
+
+    Without it, ``wgmap`` names the revision that it reads itself. That must do for a list of
+    release 0.3, which has no revisions, and for a member of a signed group, whose revision rises
+    when this deployment changes the group.
+    """
+    if "revision" not in peer or (is_signed and peer["group"]):
+        return []
+    return [f"--if-match={peer['revision']}"]
 
 
 def _repeat_option(option: str, values: list[str]) -> list[str]:
