@@ -93,7 +93,13 @@ AGENT = {
 PEER = {**AGENT, "prefixes": ["fd66::1/128", "10.66.1.1/32"], "revoked": False, "group": None}
 TENANTS = json.dumps(
     [
-        {"name": name, "instance_id": number, "overlay": ["10.66.0.0/16"], "domain": None}
+        {
+            "name": name,
+            "instance_id": number,
+            "overlay": ["10.66.0.0/16"],
+            "domain": None,
+            "etag": 77,
+        }
         for number, name in enumerate(("default", "acme"))
     ]
 )
@@ -180,6 +186,7 @@ GROUP_ROW = GROUP | {
     "address": "2001:db8::1",
     "gateway_key": "KEY",
     "devices": 0,
+    "revision": 5001,
 }
 
 
@@ -203,7 +210,8 @@ def group_changes(row: dict[str, Any], *members: dict[str, Any]) -> Any:
 def test_a_group_is_added_or_updated_to_match_the_inventory(
     wanted: dict[str, Any], options: list[str]
 ) -> None:
-    commands = [["set", "--yes", "edge", "--tenant", "acme", *options]] if options else []
+    command = ["set", "--yes", "edge", "--tenant", "acme", *options, "--if-match=5001"]
+    commands = [command] if options else []
     assert group_changes({}, wanted, wanted) == {"commands": commands, "stopped": {}, "refused": []}
 
 
@@ -322,7 +330,7 @@ def test_a_tenant_is_updated_from_the_inventory_only_if_its_hosts_agree(
 ) -> None:
     changed = AGENT | {"tenant": "acme"} | change
     found = ENROLMENT.enrolment([changed], "[]", TENANTS)
-    assert found["tenants"] == [["set", "acme", *options]]
+    assert found["tenants"] == [["set", "acme", *options, "--if-match=77"]]
     assert found["refused"] == []
 
     unchanged = AGENT | {"tenant": "acme", "name": "a2"}
@@ -536,6 +544,17 @@ def test_etcd_needs_all_three_tls_files_even_on_loopback(
 def test_all_invalid_settings_are_reported_in_one_run() -> None:
     found = SETTINGS.wrong_settings({name: values[0] for name, values in WRONG.items()})
     assert [entry.partition(":")[0] for entry in found] == list(WRONG)
+
+
+@pytest.mark.parametrize(
+    ("listed", "condition"), [({"revision": 9001}, ["--if-match=9001"]), ({}, [])]
+)
+def test_a_peer_is_changed_only_at_the_compared_revision_if_the_server_lists_one(
+    listed: dict[str, int], condition: list[str]
+) -> None:
+    found = ENROLMENT.enrolment([AGENT | {"exit": True}], json.dumps([PEER | listed]), TENANTS)
+    [change] = found["changed"]
+    assert change["arguments"] == ["--tenant", "default", "--exit", *condition]
 
 
 def test_a_host_that_its_tenant_has_revoked_stops_no_other_host() -> None:

@@ -34,7 +34,9 @@ tag_change_options = combine(
 )
 
 
-def confirm_tags(client: Client, diff_path: str, changes: Mapping[str, Any], *, yes: bool) -> int | None:
+def confirm_tags(
+    client: Client, diff_path: str, changes: Mapping[str, Any], *, yes: bool
+) -> int | None:
     """Preview a tag change, and ask for confirmation. Raises WgmapError if it is declined.
 
     The preview lists the pairs of peers that would lose access, and the tags that ``--tag`` would

@@ -63,7 +63,10 @@ def set_policy(state: State, command: commands.SetPolicy) -> Applied:
     old = state.policies.get(number)
     if command.digest == (old.digest if old else b""):
         return Applied(subjects=0)
-    if command.if_etag not in {None, etag(old)} or command.if_match not in {None, content_hash(old)}:
+    if command.if_etag not in {None, etag(old)} or command.if_match not in {
+        None,
+        content_hash(old),
+    }:
         detail = f"the policy of tenant {tenant.name}; compare with it again"
         raise RefusedError(Reason.CHANGED, detail)
     origin = command.origin

@@ -241,7 +241,7 @@ class Client:
             except (NotFoundError, ConflictError) as error:
                 if isinstance(error, ChangedError):
                     error.args = (f"{error}; look at it again before you repeat the command",)
-                if REPETITION in headers:  # A repeated deletion, for example, finds nothing to delete.
+                if REPETITION in headers:  # A repeated deletion, for example, finds nothing.
                     error.args = (f"{error}; but this was a repetition, after: {failures[-1]}",)
                 raise
             self.targets.append(self.targets.pop(0))

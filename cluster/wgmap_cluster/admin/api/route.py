@@ -48,7 +48,9 @@ MAX_BODY_BYTES = 64 * 1024
 DIAGNOSTIC_PATHS = frozenset(
     f"/v1/{name}" for name in ("counters", "events", "history", "servers", "status", "whoami")
 )
-_SPECIAL_PARAMETERS = frozenset({"body", "caller", "chunks", "origin", "revision", "is_repetition", "last_event_id"})
+_SPECIAL_PARAMETERS = frozenset(
+    {"body", "caller", "chunks", "origin", "revision", "is_repetition", "last_event_id"}
+)
 
 Chunks: TypeAlias = AsyncGenerator[bytes, None]  # a streamed body of a request or a response
 

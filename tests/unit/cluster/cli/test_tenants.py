@@ -136,7 +136,7 @@ async def test_a_request_fails_over_to_the_first_server_that_can_serve_it(
     finally:
         await failing.stop()
     assert (changed.code, failed.code, deleted.code) == (0, 1, 1)
-    assert re.search(f"{NOBODY}: Connection refused.*may yet take effect", failed.err)
+    assert re.search(f"may yet take effect.*{NOBODY}: Connection refused", failed.err)
     assert "no peer named 'a1'; but this was a repetition" in deleted.err
     assert not cluster.machine.state.peers
 

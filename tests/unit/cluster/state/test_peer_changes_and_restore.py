@@ -48,7 +48,7 @@ from wgmap_cluster.state.rows import (
     pack,
     table_of,
 )
-from wgmap_cluster.state.tenants import etag
+from wgmap_cluster.state.tenants import etag, settings_hash
 
 DIGEST = b"d" * 32
 CONTROL = prefix("fd77:676d:6170::/64")
@@ -203,7 +203,7 @@ def test_a_tenants_mapping_limit_does_not_affect_other_tenants(driver: Driver) -
     assert driver.machine.state.mapping_counts == {0: 1, 7: 2}
     driver.registered(register(1, 3, "10.66.1.9/32"))
     driver.done(SetTenant(0, ORIGIN, max_mappings=0))
-    assert driver.machine.state.tenant(0) == DEFAULT_TENANT
+    assert settings_hash(driver.machine.state.tenants[0]) == settings_hash(DEFAULT_TENANT)
     driver.registered(replace(both, nonce=4))
 
 
@@ -246,11 +246,11 @@ def test_a_tenant_has_its_overlay_or_the_clusters(driver: Driver) -> None:
     assert state.overlay(8) == state.overlay(0) == state.cluster.overlay
     assert not driver.done(SetTenant(7, ORIGIN)).count
     assert driver.refused(SetTenant(7, ORIGIN, (CONTROL,))) is Reason.PREFIX_RESERVED
-    here = etag(state.tenants[7])
+    here = settings_hash(state.tenants[7])
     assert driver.refused(SetTenant(7, ORIGIN, (), if_match=here + 1)) is Reason.CHANGED
     driver.done(SetTenant(7, ORIGIN, (), if_match=here))
     assert driver.refused(SetTenant(7, ORIGIN, max_mappings=1, if_match=here)) is Reason.CHANGED
-    assert not driver.done(SetTenant(7, ORIGIN, (), if_match=etag(state.tenants[7]))).count
+    assert not driver.done(SetTenant(7, ORIGIN, (), if_etag=etag(state.tenants[7]))).count
     assert state.overlay(7) == state.cluster.overlay
 
 

@@ -1,7 +1,9 @@
 """A policy in the log takes effect atomically, and leaves no unused chunks behind."""
 
+from collections.abc import Callable
 from hashlib import sha256
 
+import pytest
 from msgspec.structs import replace
 
 from support.builders.policies import policy_commands, rule
@@ -9,6 +11,7 @@ from support.builders.state_machine import ORIGIN, Driver, set_tenant
 from wgmap_cluster.policy.rules import Document
 from wgmap_cluster.state import policies
 from wgmap_cluster.state.commands import DeleteTenant, Reason, SetPolicy
+from wgmap_cluster.state.rows import Policy
 
 SMALL = rule("small", "web", "db", "icmp")
 # Hashes do not compress, so this needs several chunks.
@@ -43,14 +46,19 @@ def test_an_unfinished_policy_upload_has_no_effect_and_the_next_upload_discards_
     assert in_force(driver) == LARGE
 
 
-def test_a_conditional_policy_change_needs_the_etag_of_the_current_policy() -> None:
+@pytest.mark.parametrize(
+    ("field", "tag_of"), [("if_etag", policies.etag), ("if_match", policies.content_hash)]
+)
+def test_a_conditional_policy_change_needs_the_etag_of_the_current_policy(
+    field: str, tag_of: Callable[[Policy], int]
+) -> None:
     driver = Driver()
     apply(driver, SMALL)
     upload, switch = policy_commands("")
     assert isinstance(switch, SetPolicy)
     driver.done(upload)
-    assert driver.refused(replace(switch, if_match=policies.NO_POLICY)) is Reason.CHANGED
-    driver.done(replace(switch, if_match=policies.etag(driver.machine.state.policies[0])))
+    assert driver.refused(replace(switch, **{field: policies.NO_POLICY})) is Reason.CHANGED
+    driver.done(replace(switch, **{field: tag_of(driver.machine.state.policies[0])}))
     assert in_force(driver) == ""
 
 

@@ -112,7 +112,8 @@ def test_a_tenant_over_its_memory_quota_and_its_peers_can_still_be_suspended(
 def test_suspending_a_tenant_rewrites_no_peer_and_refuses_its_registrations(driver: Driver) -> None:
     driver.done(SUSPEND)
     assert list(map(type, driver.changed())) == [Tenant, Audit, Cluster, Event]
-    assert (driver.apply(SUSPEND), driver.changed()) == (Done(0), [])
+    assert driver.apply(SUSPEND) == Done(0)
+    assert list(map(type, driver.changed())) == [Tenant], "for its new ETag"
     assert driver.refused(register(1, 2, "10.66.1.0/24", tenant=ACME)) is Reason.SUSPENDED
 
 
