@@ -685,12 +685,18 @@ def submit_with_a_forged_value(window: Browser) -> None:
     window.run("window.isValueForged = false")
 
 
+def open_rekey(window: Browser, client: Client) -> None:
+    """Open the dialog for a new key, once the panel shows the device's current revision."""
+    window.says("#panel", f"revision {client.read_etag('/v1/peers/phone1')}")
+    window.click("#rekey")
+
+
 def rekey_with_a_long_file(window: Browser, client: Client) -> None:
     """Check that the new private key is shown although no QR code can hold the file."""
     overlay = [*client.get("/v1/tenants/default")["overlay"], *LONG_NETWORKS]
     client.change("PATCH", "/v1/tenants/default", {"overlay": overlay})
     client.change("PATCH", "/v1/peers/phone1", {"exit": False})
-    window.click("#rekey")
+    open_rekey(window, client)
     window.click("#submit")
     window.says("dialog", "too long for a QR code")
     window.says("#file", "PrivateKey = ")
@@ -737,8 +743,14 @@ def test_a_device_gets_a_config_whose_private_key_stays_in_the_browser(
 
         rekey_with_a_long_file(window, client)
 
+        open_rekey(window, client)
+        client.change("PATCH", "/v1/peers/phone1", {"description": "lost"})
+        window.click("#submit")
+        window.says("dialog", "somebody else has changed")
+        window.keys(ESCAPE)
+
         window.run(WITHOUT_X25519)
-        window.click("#rekey")
+        open_rekey(window, client)
         window.click("#submit")
         window.says("dialog", "This browser cannot make a WireGuard key")
         window.type("#key", str(PrivateKey.generate().public))

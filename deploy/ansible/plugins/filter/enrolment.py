@@ -152,7 +152,7 @@ def _tenants(
             verb = "set" if tenant in rows else "add"
             arguments = [word for setting in settings for word in options[setting]]
             if tenant in rows:
-                arguments.append(f"--if-match={rows[tenant]['etag']}")
+                arguments.append(f"--if-match={int(rows[tenant]['etag'])}")
             commands.append([verb, tenant, *arguments])
     return commands, disagreements
 
@@ -260,7 +260,7 @@ def _condition(peer: dict[str, Any], *, is_signed: bool) -> list[str]:
     """
     if "revision" not in peer or (is_signed and peer["group"]):
         return []
-    return [f"--if-match={peer['revision']}"]
+    return [f"--if-match={int(peer['revision'])}"]
 
 
 def _repeat_option(option: str, values: list[str]) -> list[str]:

@@ -73,7 +73,7 @@ def group_changes(agents: list[dict[str, Any]], known: str) -> dict[str, Any]:
         elif options := _options(group, row or _ABSENT):
             action = ["set", "--yes"] if row else ["add"]
             if row:
-                options.append(f"--if-match={row['revision']}")
+                options.append(f"--if-match={int(row['revision'])}")
             commands.append([*action, group["name"], "--tenant", tenant, *options])
     return {"commands": commands, "stopped": stopped, "refused": refused}
 
