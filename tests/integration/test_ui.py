@@ -691,6 +691,15 @@ def open_rekey(window: Browser, client: Client) -> None:
     window.click("#rekey")
 
 
+def rekey_after_another_change(window: Browser, client: Client) -> None:
+    """Check that a device keeps its key if it was changed while the dialog was open."""
+    open_rekey(window, client)
+    client.change("PATCH", "/v1/peers/phone1", {"description": "lost"})
+    window.click("#submit")
+    window.says("dialog", "somebody else has changed")
+    window.keys(ESCAPE)
+
+
 def rekey_with_a_long_file(window: Browser, client: Client) -> None:
     """Check that the new private key is shown although no QR code can hold the file."""
     overlay = [*client.get("/v1/tenants/default")["overlay"], *LONG_NETWORKS]
@@ -742,12 +751,7 @@ def test_a_device_gets_a_config_whose_private_key_stays_in_the_browser(
         assert scan(window, client, tmp_path) != first
 
         rekey_with_a_long_file(window, client)
-
-        open_rekey(window, client)
-        client.change("PATCH", "/v1/peers/phone1", {"description": "lost"})
-        window.click("#submit")
-        window.says("dialog", "somebody else has changed")
-        window.keys(ESCAPE)
+        rekey_after_another_change(window, client)
 
         window.run(WITHOUT_X25519)
         open_rekey(window, client)

@@ -564,7 +564,9 @@ async def test_write_requests_are_idempotent(opened: Opened) -> None:
             assert (await answer(session, request))[0] == first, request
             after = machine.copies()
             assert (await answer(session, request))[0] == second, request
-            assert before != after == machine.copies(), request
+            assert before != after, request
+            # A repeated suspension renews the ETag, which stops a resumption that is under way.
+            assert (machine.copies() != after) == path.endswith("/suspend"), request
 
 
 async def test_two_invitations_for_the_same_name_admit_only_one_host(opened: Opened) -> None:

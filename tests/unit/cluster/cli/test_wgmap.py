@@ -171,6 +171,7 @@ async def test_peer_list_prints_the_peers_as_json_and_as_a_table(cluster: Cluste
             "signed": False,
             "certificate": None,
             "signing_problem": None,
+            "revision": revision(1),
             "dns_name": "a1.wgmap",
             "status": "never_connected",
             "revoked": False,
