@@ -33,7 +33,7 @@ class Proxy:
     delivers_at_once: bool = False
     meanwhile: str = ""  # another operator's PATCH of a1, before the 504
 
-    async def handle(self, request: web.Request) -> web.Response:
+    async def handle(self, request: web.BaseRequest) -> web.Response:
         headers = {"If-Match": request.headers.get("If-Match", "*")}
         self.kept.append((request.method, request.path_qs, headers, await request.read()))
         if request.method == "GET" or request.path.endswith("/diff"):
