@@ -99,7 +99,7 @@ export function rekey(device, done) {
       // The config is fetched first, so that no request can fail after the key has changed.
       const shown = await fetchFile(device, dns.choice());
       const { publicKey, privateKey } = await key.pair();
-      await change("PATCH", peerPath(device), { device_key: publicKey });
+      await change("PATCH", peerPath(device), { device_key: publicKey }, device.revision);
       reveal(shown, privateKey);
       done();
     },
