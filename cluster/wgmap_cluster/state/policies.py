@@ -5,7 +5,6 @@ effect. One last command activates them. A tenant keeps the chunks of its policy
 latest upload.
 """
 
-import re
 from hashlib import sha256
 
 from msgspec.structs import replace
@@ -36,7 +35,8 @@ def content_hash(policy: Policy | None) -> int:
 
 def in_seconds(wall: str) -> str:
     """Return an RFC 3339 time without its fraction of a second, which only ``etag`` needs."""
-    return re.sub(r"\.[0-9]+", "", wall)
+    seconds, _, rest = wall.partition(".")
+    return seconds + rest.lstrip("0123456789")
 
 
 def content(state: State, tenant: int, digest: bytes) -> bytes:
