@@ -719,7 +719,7 @@ def test_a_device_gets_a_config_whose_private_key_stays_in_the_browser(
 ) -> None:
     client = Client(tmp_path / "admin.sock")
 
-    with opened(window, tmp_path, 0):
+    with opened(window, tmp_path, 0, refusals=(412,)):
         window.go("peers")
         group = {"name": "access", "prefixes": ["10.66.128.0/24"], "address": "192.0.2.100"}
         gateway_key = str(PrivateKey.generate().public)
