@@ -16,6 +16,9 @@ from wgmap_agent.shared_gateway import notes
 
 ANSWER_S = 2.0
 MAX_ANSWER_BYTES = 8 << 20  # A status has a few hundred bytes for each tunnel.
+# Of the problems, and of the notes. An answer can hold 300,000, and ranking those would stall the
+# supervisor of all tenants for a second.
+MAX_CONSIDERED = 256
 SPLIT_BRAIN = "both machines have the floating address; let VRRP pass between them"
 
 
@@ -60,8 +63,8 @@ async def ask(path: Path, uid: int) -> Health | None:
         status = msgspec.json.decode(line, type=_Answer).ok
     except (OSError, ValueError, RecursionError, msgspec.DecodeError):
         return None
-    problems = [Note(problem.what, problem.fix) for problem in status.problems]
-    return Health(_complaint(status), notes.choose([*problems, *status.notes]))
+    problems = [Note(problem.what, problem.fix) for problem in status.problems[:MAX_CONSIDERED]]
+    return Health(_complaint(status), notes.choose([*problems, *status.notes[:MAX_CONSIDERED]]))
 
 
 def _complaint(status: _Status) -> str:

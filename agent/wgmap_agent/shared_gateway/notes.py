@@ -57,8 +57,12 @@ def choose(notes: Iterable[Note]) -> tuple[Note, ...]:
 
 
 def printable(text: str, length: int) -> str:
-    """Return the first ``length`` characters of a text, with "?" for all but printable ASCII."""
-    return "".join(char if " " <= char <= "~" else "?" for char in text[:length])
+    """Return the first ``length`` characters of a text, with "?" for all but printable ASCII.
+
+    Runs of spaces shrink to one, or padding could wrap into a forged heading of another tenant.
+    """
+    shown = "".join(char if " " <= char <= "~" else "?" for char in text[:length])
+    return " ".join(shown.split())
 
 
 def _applies(note: Note) -> bool:

@@ -88,6 +88,16 @@ async def test_many_problems_of_one_kind_do_not_hide_a_used_up_quota(tmp_path: P
     assert "cannot raise" in second.fix
 
 
+async def test_only_the_first_notes_of_a_huge_answer_are_ranked(tmp_path: Path) -> None:
+    flood = [Note("the same", "again")] * health.MAX_CONSIDERED
+    assert set(await shown(tmp_path, [*flood, Note("late", "another")], [])) == {flood[0]}
+
+
+async def test_padding_in_a_note_forges_no_line(tmp_path: Path) -> None:
+    [note] = await shown(tmp_path, [Note("a".ljust(72) + "The agent of victim says:", "")], [])
+    assert note.what == "a The agent of victim says:"
+
+
 async def test_hostile_notes_are_few_short_and_printable(tmp_path: Path) -> None:
     hostile = [Note("\x1b\n" * 999, "\u202e" * 999 + str(number)) for number in range(99)]
     harmless = Note("?" * notes.MAX_TEXT, "?" * notes.MAX_TEXT)
