@@ -17,6 +17,7 @@ from support.netns import netbed
 from support.waiting import TIMEOUT_S, wait_until
 from wgmap.addresses import Endpoint, IPAddress, host_prefix
 from wgmap.net.buffers import set_receive_buffer
+from wgmap.net.netlink import NETLINK_NETFILTER, Netlink
 from wgmap.net.rawport import build_packet
 from wgmap.net.udp import FAMILIES
 from wgmap.wg.keys import PrivateKey
@@ -32,6 +33,7 @@ from wgmap_agent.gateway.table import (
     QUIET_DNS_PACKET_BURST,
     Table,
 )
+from wgmap_agent.host.firewall import drops
 from wgmap_chaos.lab.namespace import socket_in
 
 pytestmark = [pytest.mark.netns, pytest.mark.guarantee]
@@ -182,6 +184,30 @@ def test_an_nftables_flush_lets_no_device_into_other_networks(is_exit: bool) -> 
         # The control: the twin ends with its owner.
         wait_until(lambda: not gateway.run("nft", "list tables"), "the twin is gone")
         assert reached() == {own_address, private, "10.66.200.1"}
+
+
+@pytest.mark.parametrize("is_exit", [False, True])
+def test_a_devices_search_for_printers_takes_no_sample_from_other_drops(is_exit: bool) -> None:
+    searches = "224.0.0.251", "224.0.0.252", "239.255.255.250", "255.255.255.255", "ff02::fb"
+    private = "192.168.1.1"
+    with netbed("mc") as bed, ExitStack() as stack:
+        gateway, device = map(bed.namespace, ("gw", "dev"))
+        link, _ = bed.veth(gateway, device, [f"{POOL[1]}/18"], [f"{POOL[2]}/18", "fd00::2/64"])
+        device.ip("route", "add", "default", "via", str(POOL[1]))
+        with gateway.entered(), closing(Table(SETTINGS.table)) as table:
+            table.write_rules(table.render(SETTINGS._replace(interface=link, is_exit=is_exit), ()))
+            netlink = stack.enter_context(closing(Netlink(NETLINK_NETFILTER)))
+        for address in (*searches, private):
+            with socket_in(device.name, FAMILIES[ip_address(address).version]) as sender:
+                sender.setsockopt(socket.SOL_SOCKET, socket.SO_BROADCAST, 1)
+                sender.sendto(b"search", (address, 5353))
+
+        def sampled() -> set[str]:
+            samples = drops.read_samples(netlink, SETTINGS.table, [drops.NOT_SERVED])
+            return {str(sample.destination) for sample in samples}
+
+        wait_until(sampled, "a drop is recorded")
+        assert sampled() == {private}
 
 
 @pytest.mark.parametrize(("interface", "arrives"), [("data", True), ("uplink", False)])

@@ -4,7 +4,6 @@ Others can cause a drop at will. So it is a problem only if the host's own setup
 """
 
 from collections.abc import Collection, Iterator
-from ipaddress import IPv4Address
 
 from wgmap.addresses import IPAddress
 from wgmap_agent.config import AgentConfig
@@ -12,8 +11,6 @@ from wgmap_agent.core.problems import Note
 from wgmap_agent.host.firewall import drops
 from wgmap_agent.host.firewall.table import Table
 from wgmap_agent.host.names import underlay_dns
-
-_BROADCAST = IPv4Address("255.255.255.255")
 
 
 def faults(
@@ -45,9 +42,7 @@ def notes(
         if sample.reason is drops.WRONG_SOURCE and _came_through_lan(sample, config, addresses):
             yield sample._replace(reason=drops.THROUGH_LAN).note()
         elif sample.reason is drops.NOT_SERVED and sample.interface == config.gateway.interface:
-            # Phones and laptops look for printers and televisions on every interface.
-            if not (sample.destination.is_multicast or sample.destination == _BROADCAST):
-                yield sample._replace(reason=drops.NOT_FOR_DEVICES).note()
+            yield sample._replace(reason=drops.NOT_FOR_DEVICES).note()
         else:
             yield sample.note()
 

@@ -49,8 +49,3 @@ def test_only_a_peers_packet_for_another_network_suggests_a_route() -> None:
     assert "agent.routes" in of_peer.fix
     assert "agent.routes" not in of_device.fix
     assert "AllowedIPs" in of_device.fix
-
-
-@pytest.mark.parametrize("destination", ["224.0.0.251", "255.255.255.255"])
-def test_a_devices_search_for_printers_raises_no_note(destination: str) -> None:
-    assert notes(drops.NOT_SERVED, "wgm-gateway", "10.66.255.2", destination) == []
