@@ -14,8 +14,9 @@ from wgmap.net.nftables import nftrules, nftsets
 from wgmap.net.nftables.text_rules import Rules
 from wgmap.protocol.shared_gateways import SLOTS, TenantBytes
 from wgmap.wg.process import exists
+from wgmap_agent.core.problems import Note
 from wgmap_agent.host.desired import MAX_LINK_ROUTES
-from wgmap_agent.host.firewall import connections
+from wgmap_agent.host.firewall import connections, drops
 from wgmap_agent.shared_gateway import machine_rules
 from wgmap_agent.shared_gateway.addresses import link_of
 from wgmap_agent.shared_gateway.machine_rules import COUNTERS, Machine, Tenant, counter_name
@@ -26,6 +27,12 @@ MODULES = (
     " nft_numgen and nft_objref"
 )
 FOR_EXITS = Fraction(7, 8)  # of the machine's table of connections
+_QUOTA_WHY = "a quota of this machine is used up, by this tenant or by all tenants together"
+_QUOTA_FIX = (
+    "look for a scan among the tenant's devices and sites; if the load is normal, raise"
+    " connections in /etc/wgmap/tenants.toml, and net.netfilter.nf_conntrack_max"
+)
+NotesByLink = dict[str, Note]  # by the name of a tenant's link
 
 
 class MachineTable(Rules):
@@ -79,6 +86,20 @@ class MachineTable(Rules):
             tenant_id: TenantBytes(epoch, **counted)
             for (tenant_id, epoch), counted in values.items()
             if len(counted) == len(COUNTERS)
+        }
+
+    def read_quota_notes(self) -> NotesByLink:
+        """Return a note for tenants whose new connections a quota has just dropped.
+
+        All tenants share the table's few samples, so some may be missing.
+        """
+        samples = drops.read_samples(self._reader, NAME, [drops.TOO_MANY_CONNECTIONS])
+        return {
+            sample.interface: Note(
+                f"new connections to {sample.destination} are dropped, because {_QUOTA_WHY}",
+                _QUOTA_FIX,
+            )
+            for sample in samples
         }
 
     def remove(self) -> None:

@@ -21,7 +21,7 @@ class TenantStatus(Struct, frozen=True):
     name: str
     slot: int
     problem: str  # the reason why it is not served; empty if it is
-    notes: tuple[Note, ...] = ()  # its agent's own problems and notes, which fail no check
+    notes: tuple[Note, ...] = ()  # of its agent and of the machine's quotas; they fail no check
 
 
 class MachineStatus(Struct, frozen=True):

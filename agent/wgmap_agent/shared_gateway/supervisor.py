@@ -36,13 +36,14 @@ from wgmap.protocol.shared_gateways import (
 from wgmap.wg import keyfile
 from wgmap_agent.host import forwarding
 from wgmap_agent.shared_gateway import files, health, neighbours, status, unanswered
+from wgmap_agent.shared_gateway.addresses import link_of
 from wgmap_agent.shared_gateway.api import Api
 from wgmap_agent.shared_gateway.config import TenantsConfig
 from wgmap_agent.shared_gateway.core import MAX_STARTING, STARTING, Core, Start, Version
 from wgmap_agent.shared_gateway.floating import FloatingAddress
 from wgmap_agent.shared_gateway.launcher import Launcher
 from wgmap_agent.shared_gateway.machine_rules import Machine, Tenant
-from wgmap_agent.shared_gateway.machine_table import MachineTable
+from wgmap_agent.shared_gateway.machine_table import MachineTable, NotesByLink
 from wgmap_agent.shared_gateway.processes import ProcessLauncher
 from wgmap_agent.shared_gateway.slots import Slots
 from wgmap_agent.shared_gateway.surroundings import find_machine
@@ -145,6 +146,7 @@ class Supervisor:
         self._reported_at = now() if self._listed else -inf
         self._counted_at = self._reported_at + REPORT_GAP_S - REPORT_INTERVAL_S
         self._has_unanswered_clients = False
+        self._quota_notes: NotesByLink = {}
         self._problems: dict[str, str] = {}  # by job
 
     async def run(self) -> None:
@@ -158,6 +160,7 @@ class Supervisor:
             self._repeat("floating address", self._floating.follow_change, pause_s=0),
             self._repeat("neighbours", self._limit_neighbours),
             self._repeat("dropped answers", self._log_unanswered_clients, pause_s=SURVEY_S),
+            self._repeat("dropped connections", self._read_quota_notes),
             self._repeat("status", self._write_status),
             self._table.keep(self._fit_table, log.warning),
         )
@@ -380,16 +383,19 @@ class Supervisor:
             log.warning(unanswered.describe(clients), fix=unanswered.FIX)
         self._has_unanswered_clients = bool(clients)
 
+    async def _read_quota_notes(self) -> None:
+        self._quota_notes = self._table.read_quota_notes()
+
     async def _write_status(self) -> None:
         problems = list(self._problems.values())
         if self._listed is None and not problems:
             problems.append("it has no list of tenants yet")
-        tenants = [
-            status.TenantStatus(
-                tenant.name, tenant.slot, problem, self._core.notes(tenant.slot, tenant.id)
-            )
-            for tenant, problem in self._tenant_problems()
-        ]
+        tenants = []
+        for tenant, problem in self._tenant_problems():
+            notes = self._core.notes(tenant.slot, tenant.id)
+            if of_machine := self._quota_notes.get(link_of(tenant.slot).name):
+                notes = (of_machine, *notes)
+            tenants.append(status.TenantStatus(tenant.name, tenant.slot, problem, notes))
         config = self._config
         new = status.MachineStatus(
             config.gateway, config.seat, self._floating.is_here, problems, tenants

@@ -4,6 +4,7 @@ The first tests check each cell of the table "Machine of a shared gateway" in
 docs/internals/packet-filter.md.
 """
 
+import asyncio
 import errno
 import itertools
 import os
@@ -14,8 +15,10 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from ipaddress import IPv4Address, ip_network
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import DEFAULT, Mock, patch
 
+import msgspec
 import pytest
 
 from support.connections import drain
@@ -28,12 +31,14 @@ from wgmap.net.errors import NetworkError
 from wgmap.net.rawport import build_packet
 from wgmap.protocol import nat_probe
 from wgmap.protocol.shared_gateways import TenantBytes
-from wgmap_agent.shared_gateway import machine_rules, neighbours, unanswered
+from wgmap_agent.shared_gateway import machine_rules, neighbours, status, unanswered
 from wgmap_agent.shared_gateway.addresses import HARDWARE_ADDRESS, link_of
 from wgmap_agent.shared_gateway.config import TenantsConfig
+from wgmap_agent.shared_gateway.core import Core
 from wgmap_agent.shared_gateway.machine_rules import FRAGMENT_BURST, Machine, Shares, Tenant
 from wgmap_agent.shared_gateway.machine_table import NAME, MachineTable
 from wgmap_agent.shared_gateway.slots import Slots
+from wgmap_agent.shared_gateway.supervisor import Supervisor
 from wgmap_chaos.lab.namespace import socket_in
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.guarantee]
@@ -379,6 +384,34 @@ def test_a_tenant_gets_only_its_share_of_connections_and_fragments(site: Site) -
             site.settle()
             whole += len(drain(outside))
         assert whole == FRAGMENT_BURST // 2
+
+
+def test_the_status_notes_a_used_up_quota_of_the_machine_for_its_tenant_only(
+    site: Site, tmp_path: Path
+) -> None:
+    site.fit(shares=Shares(connections=40))
+    site.listen(site.outside, 7000)
+    site.send_as(ACME, 40000, INTERNET, b"new")
+    for port in range(40000, 40020):
+        site.send_as(BOLT, port, INTERNET, b"new")
+    supervisor = Mock(
+        _table=site.table,
+        _config=Mock(directory=tmp_path, gateway="shared", seat=1),
+        _core=Core(),
+        _floating=Mock(is_here=True),
+        _problems={},
+        _tenant_problems=lambda: [
+            (SimpleNamespace(id=each.id, name=each.id, slot=each.slot), "") for each in TENANTS
+        ],
+    )
+    asyncio.run(Supervisor._read_quota_notes(supervisor))
+    asyncio.run(Supervisor._write_status(supervisor))
+    shown = msgspec.json.decode((tmp_path / status.FILE).read_bytes(), type=status.MachineStatus)
+    acme, bolt, core = shown.tenants
+    [note] = bolt.notes
+    assert "to 203.0.113.7 are dropped" in note.what
+    assert acme.notes == core.notes == ()
+    assert shown.is_healthy
 
 
 def test_usage_counters_are_exact_and_an_unknown_sender_adds_only_to_other_bytes(
