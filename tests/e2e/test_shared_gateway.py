@@ -369,7 +369,7 @@ def test_the_machine_shows_the_notes_of_a_tenants_agent_and_stays_healthy(
     wait_until(lambda: note in show_tenants(machine)[1], machine.describe)
     code, output = show_tenants(machine)
     assert code == 0
-    assert note in output.partition("The agent of evil says:")[2]
+    assert note in output.partition("Notes on evil:")[2]
     assert "IPv6" not in output
 
 

@@ -1,4 +1,4 @@
-"""What ``make quick`` selects, and how CI splits the files."""
+"""The selection of ``make quick``, and the split of the files into shards."""
 
 import subprocess
 from pathlib import Path

@@ -33,7 +33,7 @@ def _tenant_note_lines(tenant: Json) -> list[str]:
     by_fix: dict[str, list[str]] = {}
     for note in tenant["notes"]:
         by_fix.setdefault(note["fix"], []).append(note["what"])
-    lines = ["", f"The agent of {tenant['name']} says:"] if by_fix else []
+    lines = ["", f"Notes on {tenant['name']}:"] if by_fix else []
     for fix, descriptions in by_fix.items():
         lines += [f"  note: {what}" for what in descriptions]
         lines.append(f"    fix: {fix}")

@@ -23,7 +23,7 @@ SPLIT_BRAIN = "both machines have the floating address; let VRRP pass between th
 
 
 class Health(NamedTuple):
-    """What a tenant's agent has answered, as printable text."""
+    """The answer of a tenant's agent, as printable text."""
 
     complaint: str  # the reason why it does not serve its tenant; empty if it does
     notes: tuple[Note, ...]  # its problems and its notes, from ``notes.choose``

@@ -94,8 +94,8 @@ async def test_only_the_first_notes_of_a_huge_answer_are_ranked(tmp_path: Path) 
 
 
 async def test_padding_in_a_note_forges_no_line(tmp_path: Path) -> None:
-    [note] = await shown(tmp_path, [Note("a".ljust(72) + "The agent of victim says:", "")], [])
-    assert note.what == "a The agent of victim says:"
+    [note] = await shown(tmp_path, [Note("a".ljust(72) + "Notes on victim:", "")], [])
+    assert note.what == "a Notes on victim:"
 
 
 async def test_hostile_notes_are_few_short_and_printable(tmp_path: Path) -> None:
