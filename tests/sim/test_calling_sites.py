@@ -7,10 +7,12 @@ import pytest
 
 from support.builders.state_machine import ORIGIN, prefix
 from support.sim.agents.cluster import Responder
+from support.sim.agents.device import GATEWAY_ENDPOINT
 from support.sim.agents.member import Member
 from support.sim.agents.site import CHANGE_S, HINT_S, OTHER_RULES, Site
 from wgmap.protocol import holding
-from wgmap.protocol.devices import Hint, SiteQuery, decode_to_server
+from wgmap.protocol.devices import DeviceQuery, Hint, SiteQuery, decode_to_server
+from wgmap.protocol.timing import ANSWER_TIMEOUT_S
 from wgmap_agent.gateway.core import MIN_HINT_INTERVAL_S
 from wgmap_cluster.state.commands import Revoke
 
@@ -119,6 +121,35 @@ def test_a_lost_site_query_is_repeated() -> None:
     assert not site.first.devices.peers
     site.run(2 * CALL_S)
     assert site.first.gateway.count_connected() == 1
+
+
+@pytest.mark.parametrize("delay", [0.0, 0.02])
+def test_a_site_is_called_although_its_first_lookup_times_out(delay: float) -> None:
+    site = office(delay)
+    reboot_both(site, site.first)
+    until = site.now + CALL_S + ANSWER_TIMEOUT_S
+    for server in site.servers:
+        ignore(
+            server,
+            "on_gateway_message",
+            lambda _, data: site.now < until and isinstance(decode_to_server(data), DeviceQuery),
+        )
+    site.run(CALL_S + ANSWER_TIMEOUT_S)
+    assert not site.first.devices.peers
+    site.run(ANSWER_TIMEOUT_S + CALL_S)
+    assert site.first.gateway.count_connected() == 1
+
+
+@pytest.mark.parametrize("delay", [0.0, 0.02])
+def test_a_replayed_initiation_of_a_site_only_delays_its_call(delay: float) -> None:
+    site = office(delay)
+    recorded = site.phone.initiations[-1]
+    reboot_both(site, site.first)
+    for _ in range(150):  # The replays go on until the end.
+        site.server.send_udp("device.init", 9, GATEWAY_ENDPOINT, recorded, len(recorded))
+        site.run(0.1)
+    assert site.first.gateway.count_connected() == 1
+    assert site.reaches(site.server, site.phone)
 
 
 def test_a_site_that_was_revoked_while_the_gateway_was_down_is_never_called() -> None:

@@ -540,6 +540,38 @@ def test_a_site_that_has_started_a_handshake_is_not_called(world: World, pause_s
     assert (world.holder.answered, world.holder.called) == ([HOME], [])
 
 
+def test_a_site_is_called_once_the_filter_works(world: World) -> None:
+    key = enrol_site(world, 10)
+    world.holder.filter.is_working = False
+    world.holder.core.on_site(world.now, site_at(key, HOME, 0.0))
+    world.run(2)
+    assert not world.holder.called
+    world.holder.filter.is_working = True
+    world.run(2)
+    assert world.holder.called == [HOME]
+
+
+def test_sites_beyond_the_limit_of_lookups_are_called_later(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(client, "MAX_PENDING", 1)
+    keys = enrol_site(world, 10), enrol_site(world, 11)
+    for key, endpoint in zip(keys, (HOME, ELSEWHERE), strict=True):
+        world.holder.core.on_site(world.now, site_at(key, endpoint, 0.0))
+    world.run(2)
+    assert world.holder.called == [HOME, ELSEWHERE]
+
+
+def test_a_site_is_given_up_when_its_last_session_must_have_ended(world: World) -> None:
+    key = enrol_site(world, 10)
+    world.holder.filter.is_working = False
+    world.holder.core.on_site(world.now, site_at(key, HOME, core.SILENT_S - 1))
+    world.run(2)
+    world.holder.filter.is_working = True
+    world.run(2)
+    assert not world.holder.peers
+
+
 def test_a_server_does_not_move_a_site_that_has_answered_its_call(world: World) -> None:
     key = enrol_site(world, 10)
     world.holder.core.on_site(world.now, site_at(key, HOME, 50.0))
