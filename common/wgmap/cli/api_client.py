@@ -181,7 +181,8 @@ class Client:
         """Send a JSON object, or chunks of bytes, and return the JSON response.
 
         ``revision`` is sent as If-Match: if the resource has another ETag, nothing is changed and
-        ChangedError is raised.
+        ChangedError is raised. After a failover that is UnavailableError, because the first server
+        may have made the change. So ChangedError means that no copy was applied or is under way.
         """
         data = json.dumps(body).encode() if isinstance(body, Mapping) else body or None
         headers = {} if revision in (None, "") else {"If-Match": f'"{revision}"'}
@@ -239,6 +240,12 @@ class Client:
                 if method != "GET" and not is_unsent:
                     headers[REPETITION] = "true"
             except (NotFoundError, ConflictError) as error:
+                if isinstance(error, ChangedError) and REPETITION in headers:
+                    # The first copy may itself be the change that the server has found.
+                    raise UnavailableError(
+                        f"the change may have been done: {failures[-1]}; its repetition was refused"
+                        f" ({error}); look at it again before you repeat the command"
+                    ) from error
                 if isinstance(error, ChangedError):
                     error.args = (f"{error}; look at it again before you repeat the command",)
                 if REPETITION in headers:  # A repeated deletion, for example, finds nothing.

@@ -134,6 +134,7 @@ async def test_a_repetition_does_not_undo_a_change_that_followed_its_first_copy(
     proxy.meanwhile = '{"remove_tags": ["admin"]}'
     ended = await proxy.fail_over("peer set a1 --add-tag admin")
     assert ended.code == 1
+    assert "may have been done" in ended.err
     assert "changed meanwhile" in ended.err
     assert proxy.opened.cluster.machine.state.peers[1].spec.tags == ()
 
@@ -174,3 +175,25 @@ async def test_a_change_is_dropped_if_its_connection_closes_during_the_read_barr
     await asyncio.wait(handlers)
     writer.close()
     assert cluster.machine.state.peers[1].suspended == is_closed
+
+
+async def add_phone(proxy: Proxy) -> None:
+    group = f"group add gw --prefix 10.66.8.0/24 --address 192.0.2.9 --gateway-key {'B' * 42}A="
+    await proxy.run(group, "device add phone --group gw")
+
+
+async def key_of_phone(proxy: Proxy) -> str:
+    return str((await json_of(proxy.opened.cluster, "peer", "show", "phone"))["device_key"])
+
+
+async def test_a_rekey_whose_repetition_an_older_server_refuses_warns_of_the_unknown_key(
+    proxy: Proxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await add_phone(proxy)
+    old_key = await key_of_phone(proxy)
+    monkeypatch.setattr(routing, "REPETITION", "Unknown-To-Release-0.3")
+    proxy.delivers_at_once = True
+    ended = await proxy.fail_over("device rekey phone --yes")
+    assert await key_of_phone(proxy) != old_key
+    assert ended.code == 1
+    assert "a key that nobody knows" in ended.err
