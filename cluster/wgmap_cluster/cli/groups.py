@@ -25,7 +25,7 @@ from wgmap_cluster.cli.peers import revision_option
 from wgmap_cluster.cli.tables import Row, format_fields, format_table
 from wgmap_cluster.cli.tags import confirm_tags, tag_change_options
 from wgmap_cluster.cli.trust.environment import registrar_for
-from wgmap_cluster.cli.trust.registrar import group_path, peer_path
+from wgmap_cluster.cli.trust.registrar import group_path
 
 if TYPE_CHECKING:
     from wgmap_cluster.admin.api.groups import ChangedGroupView, GroupView
@@ -151,11 +151,9 @@ def set_group(
         clear_list(changes, "tags", "--no-tags")
     require_change(changes)
     registrar = registrar_for(client, tenant)
-    diff_path = peer_path(current_name, registrar.tenant, "/diff")
-    previewed = confirm_tags(client, diff_path, changes, yes=yes)
-    if revision is None:
-        revision = previewed
-    view: ChangedGroupView = registrar.set_group(current_name, changes, revision)
+    shown = confirm_tags(client, current_name, registrar.tenant, changes, yes=yes)
+    condition = shown if revision is None else revision
+    view: ChangedGroupView = registrar.set_group(current_name, changes, condition)
     return Report(view, _format_group(view), warnings=view["warnings"])
 
 

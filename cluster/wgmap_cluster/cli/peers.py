@@ -249,11 +249,9 @@ def set_peer(
     if no_tags:
         clear_list(changes, "tags", "--no-tags")
     require_change(changes)
-    diff_path = peer_path(current_name, registrar.tenant, "/diff")
-    previewed = confirm_tags(client, diff_path, changes, yes=yes)
-    if revision is None:
-        revision = previewed
-    result: SetView = registrar.set_peer(current_name, changes, revision)
+    shown = confirm_tags(client, current_name, registrar.tenant, changes, yes=yes)
+    condition = shown if revision is None else revision
+    result: SetView = registrar.set_peer(current_name, changes, condition)
     value = {**result["peer"], "changed": result["changed"]}
     return Report(value, _format_change(result, changes), warnings=result["warnings"])
 

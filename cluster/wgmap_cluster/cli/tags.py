@@ -8,6 +8,7 @@ import click
 from wgmap.cli.api_client import Client
 from wgmap_cluster.cli.command import combine, confirm, yes_option
 from wgmap_cluster.cli.policies import format_losses
+from wgmap_cluster.cli.trust.registrar import Shown, peer_path
 
 if TYPE_CHECKING:
     from wgmap_cluster.admin.api.policies import TagDiffView
@@ -35,19 +36,20 @@ tag_change_options = combine(
 
 
 def confirm_tags(
-    client: Client, diff_path: str, changes: Mapping[str, Any], *, yes: bool
-) -> int | None:
+    client: Client, name: str, tenant: str | None, changes: Mapping[str, Any], *, yes: bool
+) -> Shown | None:
     """Preview a tag change, and ask for confirmation. Raises WgmapError if it is declined.
 
     The preview lists the pairs of peers that would lose access, and the tags that ``--tag`` would
     remove. If there are none, nothing is printed.
 
-    Returns the revision of the peer that was previewed, or None if no tag changes.
+    Returns the state of the peer that was previewed, or None if no tag changes.
     """
     body = {field: changes[field] for field in _FIELDS if field in changes}
     if not body:
         return None
-    view: TagDiffView = client.change("POST", diff_path, body)
+    peer = client.get(peer_path(name, tenant))
+    view: TagDiffView = client.change("POST", peer_path(name, tenant, "/diff"), body)
     lines = list(format_losses(view))
     if body.get("tags") and view["removed"]:
         lines.insert(0, f"--tag removes {' '.join(view['removed'])}; --add-tag keeps other tags")
@@ -55,4 +57,4 @@ def confirm_tags(
         client.progress.stop()
         click.echo("\n".join(lines), err=True)
         confirm(client, "Change the tags?", yes=yes)
-    return int(view["revision"])
+    return Shown(int(view["revision"]), {"tags": peer["tags"]})

@@ -6,16 +6,32 @@ server.
 """
 
 from collections.abc import Mapping
-from typing import Any, TypeAlias
+from contextlib import suppress
+from typing import Any, NamedTuple, TypeAlias
 
 from wgmap.cli.api_client import Client, path_segment, with_query
+from wgmap.errors import ChangedError
 from wgmap.text import one_line
 from wgmap_cluster.cli.command import given
 
 TRUST_VARIABLE = "WGMAP_TRUST"
 MAX_WARNINGS = 8  # in one answer
 MAX_WARNING_TEXT = 1000  # characters in all of them
+MAX_PATCH_ATTEMPTS = 10  # while others keep changing the peer
 Fields: TypeAlias = Mapping[str, Any]
+# With these values, as with any "remove_tags", a change only withdraws rights.
+_WITHDRAWALS: Fields = {"tags": [], "routes": [], "exit": False}
+
+
+class Shown(NamedTuple):
+    """The state of a peer on which the operator has confirmed a change."""
+
+    revision: int | None  # None if the server did not tell it
+    values: Fields  # the fields of the peer's JSON on which the decision depends
+
+
+# An integer is the operator's own --if-match. With None, the peer's current revision is taken.
+Condition: TypeAlias = int | Shown | None
 
 
 def peer_path(name: str, tenant: str | None, action: str = "") -> str:
@@ -63,12 +79,12 @@ class Registrar:
         query = given({"tenant": self.tenant, "endpoint": endpoint})
         return _limit_warnings(self.client.get(f"/v1/devices/{path_segment(name)}", query))
 
-    def set_peer(self, name: str, fields: Fields, revision: int | None = None) -> Any:
-        """Change a peer of any kind, if it has that revision, or else the one that it has now."""
+    def set_peer(self, name: str, fields: Fields, revision: Condition = None) -> Any:
+        """Change a peer of any kind. Raises ChangedError if the condition does not hold."""
         return _limit_warnings(self._patch(peer_path(name, self.tenant), fields, revision))
 
-    def set_group(self, name: str, fields: Fields, revision: int | None = None) -> Any:
-        """Change a group, if it has that revision, or else the one that it has now."""
+    def set_group(self, name: str, fields: Fields, revision: Condition = None) -> Any:
+        """Change a group. Raises ChangedError if the condition does not hold."""
         return self._patch(group_path(name, self.tenant), fields, revision)
 
     def end(self, name: str, revision: int | None, *, revokes: bool = False) -> Any:
@@ -77,13 +93,43 @@ class Registrar:
             return self.client.change("POST", peer_path(name, self.tenant, "/revoke"), {}, revision)
         return self.client.change("DELETE", peer_path(name, self.tenant), {}, revision)
 
-    def _patch(self, path: str, fields: Fields, revision: int | None) -> Any:
-        if revision is None:
-            revision = self.client.read_etag(path)
+    def _patch(self, path: str, fields: Fields, condition: Condition) -> Any:
+        """Send a change so that its late copy gives no right, and other changes do not block it.
+
+        A tenant can renew the revision of its peer at will. So a withdrawal names no revision, and
+        any other change is sent again with the new one, as long as the values shown still hold.
+        """
+        if isinstance(condition, int):
+            return self.client.change("PATCH", path, fields, condition)
+        if _only_withdraws(fields):
+            return self.client.change("PATCH", path, fields)
+        shown = condition or Shown(None, {})
+        revision = shown.revision or self._read_revision(path, shown)
+        for _ in range(MAX_PATCH_ATTEMPTS - 1):
+            with suppress(ChangedError):  # No copy of the refused request is under way.
+                return self.client.change("PATCH", path, fields, revision)
+            revision = self._read_revision(path, shown)
         return self.client.change("PATCH", path, fields, revision)
+
+    def _read_revision(self, path: str, shown: Shown) -> int:
+        """Return a peer's current revision. Raises ChangedError if a value shown has changed."""
+        if not shown.values:
+            return self.client.read_etag(path)
+        view = self.client.get(path)
+        if changed := [field for field, value in shown.values.items() if view[field] != value]:
+            advice = "look at it again before you repeat the command"
+            raise ChangedError(f"not done: changed meanwhile: {', '.join(changed)}; {advice}")
+        return int(view["revision"])
 
     def _post(self, path: str, fields: Fields) -> Any:
         return self.client.change("POST", path, given({**fields, "tenant": self.tenant}))
+
+
+def _only_withdraws(fields: Fields) -> bool:
+    return all(
+        field == "remove_tags" or (field, value) in _WITHDRAWALS.items()
+        for field, value in fields.items()
+    )
 
 
 def _limit_warnings(answer: Fields) -> Fields:

@@ -31,6 +31,7 @@ from wgmap.wg.keys import KEY_BYTES, PublicKey
 from wgmap_cluster.cli.command import resources
 from wgmap_cluster.cli.trust.registrar import (
     TRUST_VARIABLE,
+    Condition,
     Fields,
     Registrar,
     group_path,
@@ -162,12 +163,12 @@ class SigningRegistrar(Registrar):
         """Fetch a device, and take the values for its configuration from the signer's ledger."""
         return self._with_own_values(super().show_device(name, endpoint), name, endpoint)
 
-    def set_peer(self, name: str, fields: Fields, revision: int | None = None) -> Any:
+    def set_peer(self, name: str, fields: Fields, revision: Condition = None) -> Any:
         """Change a peer of any kind."""
         kind = Kind.DEVICE if "device_key" in fields else None
         return self._set(name, kind, partial(super().set_peer, name, revision=revision), fields)
 
-    def set_group(self, name: str, fields: Fields, revision: int | None = None) -> Any:
+    def set_group(self, name: str, fields: Fields, revision: Condition = None) -> Any:
         """Change a group, and reissue the certificates of its members."""
         send = partial(super().set_group, name, revision=revision)
         return self._set(name, Kind.GROUP, send, fields)

@@ -2,7 +2,7 @@
 
 import asyncio
 import ssl
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -17,6 +17,7 @@ from support.builders.tls_api import Opened, opening
 from support.ports import free_port
 from support.waiting import eventually
 from wgmap_cluster.admin.http import routing
+from wgmap_cluster.cli.trust.registrar import MAX_PATCH_ATTEMPTS
 
 POLICY = '[rules.{name}]\nfrom = ["*"]\nto = ["*"]\nports = ["tcp/{port}"]\n'
 
@@ -32,11 +33,17 @@ class Proxy:
     kept: list[tuple[str, str, dict[str, str], bytes]] = field(default_factory=list)
     delivers_at_once: bool = False
     meanwhile: str = ""  # another operator's PATCH of a1, before the 504
+    # If not None, changes are forwarded, each after the next of these PATCHes of the same path.
+    rivals: Iterator[dict[str, Any]] | None = None
 
     async def handle(self, request: web.BaseRequest) -> web.Response:
         headers = {"If-Match": request.headers.get("If-Match", "*")}
         self.kept.append((request.method, request.path_qs, headers, await request.read()))
         if request.method == "GET" or request.path.endswith("/diff"):
+            return await self.deliver()
+        if self.rivals is not None:
+            if rival := next(self.rivals, None):
+                await self.session.patch(request.path_qs, json=rival, raise_for_status=True)
             return await self.deliver()
         if self.delivers_at_once:
             await self.deliver()
@@ -197,3 +204,42 @@ async def test_a_rekey_whose_repetition_an_older_server_refuses_warns_of_the_unk
     assert await key_of_phone(proxy) != old_key
     assert ended.code == 1
     assert "a key that nobody knows" in ended.err
+
+
+def descriptions(count: int) -> Iterator[dict[str, Any]]:
+    return ({"description": str(number)} for number in range(count))
+
+
+@pytest.mark.parametrize(
+    ("command", "rivals", "code"),
+    [
+        ("peer set a1 --remove-tag admin", 1000, 0),
+        ("peer set a1 --no-tags --no-routes --no-exit", 1000, 0),
+        ("group set edge --no-exit", 1000, 0),
+        ("peer set a1 --allowed-endpoint 192.0.2.0/24", MAX_PATCH_ATTEMPTS - 1, 0),
+        ("peer set a1 --add-tag web", 2, 0),
+        ("group set edge --add-tag web", 2, 0),
+        ("device rekey phone --yes", 2, 0),
+        ("peer set a1 --no-exit --add-tag web", MAX_PATCH_ATTEMPTS, 1),
+        ("peer set a1 --no-exit --if-match {revision}", 1, 1),
+    ],
+)
+async def test_new_descriptions_never_block_a_withdrawal_and_other_changes_are_retried(
+    proxy: Proxy, command: str, rivals: int, code: int
+) -> None:
+    await add_phone(proxy)
+    await proxy.run("peer set a1 --add-tag admin --exit", "group set edge --exit")
+    revision = proxy.opened.cluster.machine.state.peers[1].revision
+    proxy.rivals = descriptions(rivals)
+    ended = await proxy.fail_over(command.format(revision=revision), has_second_server=False)
+    assert ended.code == code, ended.err
+    assert ("changed meanwhile" in ended.err) == bool(code)
+
+
+async def test_a_change_of_tags_is_not_retried_if_the_previewed_tags_have_changed(
+    proxy: Proxy,
+) -> None:
+    proxy.rivals = iter([{"add_tags": ["db"]}])
+    ended = await proxy.fail_over("peer set a1 --tag web", has_second_server=False)
+    assert "changed meanwhile: tags" in ended.err
+    assert proxy.opened.cluster.machine.state.peers[1].spec.tags == ("db",)
