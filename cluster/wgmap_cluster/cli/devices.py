@@ -28,6 +28,7 @@ from wgmap_cluster.cli.command import (
 )
 from wgmap_cluster.cli.peers import list_options, list_report
 from wgmap_cluster.cli.trust.environment import registrar_for
+from wgmap_cluster.cli.trust.registrar import Shown
 
 if TYPE_CHECKING:
     from wgmap_cluster.admin.api.devices import DeviceView
@@ -165,7 +166,10 @@ def rekey_device(
         view = _fetch_device(client, name, query)
         confirm(client, f"Disconnect any device that uses the current key of {name}?", yes=yes)
         registrar = registrar_for(client, view["tenant"])
-        result: SetView = registrar.set_peer(name, {"device_key": public_key})
+        # The new file has these values. A server of release 0.3 shows a device without a revision.
+        values = {field: view[field] for field in ("device_key", "prefixes", "group")}
+        shown = Shown(view.get("revision"), values)
+        result: SetView = registrar.set_peer(name, {"device_key": public_key}, shown)
         warnings = [*view["warnings"], *result["warnings"]]
         return {**view, "device_key": result["peer"]["device_key"], "warnings": warnings}
 

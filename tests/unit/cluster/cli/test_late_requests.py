@@ -1,6 +1,7 @@
 """A request that arrives after later ones, from a paused server or a proxy, gives no right."""
 
 import asyncio
+import json
 import ssl
 from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass, field
@@ -243,3 +244,29 @@ async def test_a_change_of_tags_is_not_retried_if_the_previewed_tags_have_change
     ended = await proxy.fail_over("peer set a1 --tag web", has_second_server=False)
     assert "changed meanwhile: tags" in ended.err
     assert proxy.opened.cluster.machine.state.peers[1].spec.tags == ("db",)
+
+
+@pytest.mark.parametrize("has_revision", [True, False], ids=["current", "release-0.3"])
+async def test_a_rekey_does_not_replace_a_key_that_was_set_after_it_showed_the_device(
+    proxy: Proxy, monkeypatch: pytest.MonkeyPatch, has_revision: bool
+) -> None:
+    await add_phone(proxy)
+    other_key = "C" * 42 + "A="
+    deliver = proxy.deliver
+
+    async def deliver_and_rekey() -> web.Response:
+        answer = await deliver()
+        if not proxy.kept[-1][1].startswith("/v1/devices/"):
+            return answer
+        await proxy.session.patch("/v1/peers/phone", json={"device_key": other_key})
+        assert isinstance(answer.body, bytes)
+        view = json.loads(answer.body)
+        if not has_revision:
+            del view["revision"]
+        return web.json_response(view)
+
+    monkeypatch.setattr(proxy, "deliver", deliver_and_rekey)
+    proxy.rivals = iter([])
+    ended = await proxy.fail_over("device rekey phone --yes", has_second_server=False)
+    assert "changed meanwhile: device_key" in ended.err
+    assert await key_of_phone(proxy) == other_key
