@@ -240,18 +240,25 @@ class Client:
                 if method != "GET" and not is_unsent:
                     headers[REPETITION] = "true"
             except (NotFoundError, ConflictError) as error:
-                if isinstance(error, ChangedError) and REPETITION in headers:
-                    # The first copy may itself be the change that the server has found.
-                    raise UnavailableError(
-                        f"the change may have been done: {failures[-1]}; its repetition was refused"
-                        f" ({error}); look at it again before you repeat the command"
-                    ) from error
-                if isinstance(error, ChangedError):
-                    error.args = (f"{error}; look at it again before you repeat the command",)
-                if REPETITION in headers:  # A repeated deletion, for example, finds nothing.
-                    error.args = (f"{error}; but this was a repetition, after: {failures[-1]}",)
+                _explain_refusal(error, failures[-1] if REPETITION in headers else None)
                 raise
             self.targets.append(self.targets.pop(0))
+
+
+def _explain_refusal(error: WgmapError, earlier_failure: str | None) -> None:
+    """Add advice to a refusal. For a repetition, ``earlier_failure`` says how the last copy ended.
+
+    Raises UnavailableError if a repetition was refused as stale, because the change that the server
+    has found may be that of an earlier copy.
+    """
+    if isinstance(error, ChangedError):
+        error.args = (f"{error}; look at it again before you repeat the command",)
+    if earlier_failure is None:
+        return
+    # A repeated deletion, for example, finds nothing.
+    error.args = (f"{error}; but this was a repetition, after: {earlier_failure}",)
+    if isinstance(error, ChangedError):
+        raise UnavailableError(f"the change may have been done: {error}") from error
 
 
 class _NotConnectedError(UnavailableError):
