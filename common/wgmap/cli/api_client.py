@@ -181,7 +181,8 @@ class Client:
         """Send a JSON object, or chunks of bytes, and return the JSON response.
 
         ``revision`` is sent as If-Match: if the resource has another ETag, nothing is changed and
-        ChangedError is raised.
+        ChangedError is raised. After a failover that is UnavailableError, because the first server
+        may have made the change. So ChangedError means that no copy was applied or is under way.
         """
         data = json.dumps(body).encode() if isinstance(body, Mapping) else body or None
         headers = {} if revision in (None, "") else {"If-Match": f'"{revision}"'}
@@ -239,12 +240,25 @@ class Client:
                 if method != "GET" and not is_unsent:
                     headers[REPETITION] = "true"
             except (NotFoundError, ConflictError) as error:
-                if isinstance(error, ChangedError):
-                    error.args = (f"{error}; look at it again before you repeat the command",)
-                if REPETITION in headers:  # A repeated deletion, for example, finds nothing.
-                    error.args = (f"{error}; but this was a repetition, after: {failures[-1]}",)
+                _explain_refusal(error, failures[-1] if REPETITION in headers else None)
                 raise
             self.targets.append(self.targets.pop(0))
+
+
+def _explain_refusal(error: WgmapError, earlier_failure: str | None) -> None:
+    """Add advice to a refusal. For a repetition, ``earlier_failure`` says how the last copy ended.
+
+    Raises UnavailableError if a repetition was refused as stale, because the change that the server
+    has found may be that of an earlier copy.
+    """
+    if isinstance(error, ChangedError):
+        error.args = (f"{error}; look at it again before you repeat the command",)
+    if earlier_failure is None:
+        return
+    # A repeated deletion, for example, finds nothing.
+    error.args = (f"{error}; but this was a repetition, after: {earlier_failure}",)
+    if isinstance(error, ChangedError):
+        raise UnavailableError(f"the change may have been done: {error}") from error
 
 
 class _NotConnectedError(UnavailableError):

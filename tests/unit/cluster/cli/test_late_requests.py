@@ -1,8 +1,9 @@
 """A request that arrives after later ones, from a paused server or a proxy, gives no right."""
 
 import asyncio
+import json
 import ssl
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,7 @@ from support.builders.tls_api import Opened, opening
 from support.ports import free_port
 from support.waiting import eventually
 from wgmap_cluster.admin.http import routing
+from wgmap_cluster.cli.trust.registrar import MAX_PATCH_ATTEMPTS
 
 POLICY = '[rules.{name}]\nfrom = ["*"]\nto = ["*"]\nports = ["tcp/{port}"]\n'
 
@@ -32,11 +34,17 @@ class Proxy:
     kept: list[tuple[str, str, dict[str, str], bytes]] = field(default_factory=list)
     delivers_at_once: bool = False
     meanwhile: str = ""  # another operator's PATCH of a1, before the 504
+    # If not None, changes are forwarded, each after the next of these PATCHes of the same path.
+    rivals: Iterator[dict[str, Any]] | None = None
 
     async def handle(self, request: web.BaseRequest) -> web.Response:
         headers = {"If-Match": request.headers.get("If-Match", "*")}
         self.kept.append((request.method, request.path_qs, headers, await request.read()))
         if request.method == "GET" or request.path.endswith("/diff"):
+            return await self.deliver()
+        if self.rivals is not None:
+            if rival := next(self.rivals, None):
+                await self.session.patch(request.path_qs, json=rival, raise_for_status=True)
             return await self.deliver()
         if self.delivers_at_once:
             await self.deliver()
@@ -134,6 +142,7 @@ async def test_a_repetition_does_not_undo_a_change_that_followed_its_first_copy(
     proxy.meanwhile = '{"remove_tags": ["admin"]}'
     ended = await proxy.fail_over("peer set a1 --add-tag admin")
     assert ended.code == 1
+    assert "may have been done" in ended.err
     assert "changed meanwhile" in ended.err
     assert proxy.opened.cluster.machine.state.peers[1].spec.tags == ()
 
@@ -174,3 +183,90 @@ async def test_a_change_is_dropped_if_its_connection_closes_during_the_read_barr
     await asyncio.wait(handlers)
     writer.close()
     assert cluster.machine.state.peers[1].suspended == is_closed
+
+
+async def add_phone(proxy: Proxy) -> None:
+    group = f"group add gw --prefix 10.66.8.0/24 --address 192.0.2.9 --gateway-key {'B' * 42}A="
+    await proxy.run(group, "device add phone --group gw")
+
+
+async def key_of_phone(proxy: Proxy) -> str:
+    return str((await json_of(proxy.opened.cluster, "peer", "show", "phone"))["device_key"])
+
+
+async def test_a_rekey_whose_repetition_an_older_server_refuses_warns_of_the_unknown_key(
+    proxy: Proxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await add_phone(proxy)
+    old_key = await key_of_phone(proxy)
+    monkeypatch.setattr(routing, "REPETITION", "Unknown-To-Release-0.3")
+    proxy.delivers_at_once = True
+    ended = await proxy.fail_over("device rekey phone --yes")
+    assert await key_of_phone(proxy) != old_key
+    assert ended.code == 1
+    assert "a key that nobody knows" in ended.err
+
+
+def descriptions(count: int) -> Iterator[dict[str, Any]]:
+    return ({"description": str(number)} for number in range(count))
+
+
+@pytest.mark.parametrize(
+    ("command", "rivals", "code"),
+    [
+        ("peer set a1 --remove-tag admin", 1000, 0),
+        ("peer set a1 --no-tags --no-routes --no-exit", 1000, 0),
+        ("group set edge --no-exit", 1000, 0),
+        ("peer set a1 --allowed-endpoint 192.0.2.0/24", MAX_PATCH_ATTEMPTS - 1, 0),
+        ("peer set a1 --add-tag web", 2, 0),
+        ("group set edge --add-tag web", 2, 0),
+        ("device rekey phone --yes", 2, 0),
+        ("peer set a1 --no-exit --add-tag web", MAX_PATCH_ATTEMPTS, 1),
+        ("peer set a1 --no-exit --if-match {revision}", 1, 1),
+    ],
+)
+async def test_new_descriptions_never_block_a_withdrawal_and_other_changes_are_retried(
+    proxy: Proxy, command: str, rivals: int, code: int
+) -> None:
+    await add_phone(proxy)
+    await proxy.run("peer set a1 --add-tag admin --exit", "group set edge --exit")
+    revision = proxy.opened.cluster.machine.state.peers[1].revision
+    proxy.rivals = descriptions(rivals)
+    ended = await proxy.fail_over(command.format(revision=revision), has_second_server=False)
+    assert ended.code == code, ended.err
+    assert ("changed meanwhile" in ended.err) == bool(code)
+
+
+async def test_a_change_of_tags_is_not_retried_if_the_previewed_tags_have_changed(
+    proxy: Proxy,
+) -> None:
+    proxy.rivals = iter([{"add_tags": ["db"]}])
+    ended = await proxy.fail_over("peer set a1 --tag web", has_second_server=False)
+    assert "changed meanwhile: tags" in ended.err
+    assert proxy.opened.cluster.machine.state.peers[1].spec.tags == ("db",)
+
+
+@pytest.mark.parametrize("has_revision", [True, False], ids=["current", "release-0.3"])
+async def test_a_rekey_does_not_replace_a_key_that_was_set_after_it_showed_the_device(
+    proxy: Proxy, monkeypatch: pytest.MonkeyPatch, has_revision: bool
+) -> None:
+    await add_phone(proxy)
+    other_key = "C" * 42 + "A="
+    deliver = proxy.deliver
+
+    async def deliver_and_rekey() -> web.Response:
+        answer = await deliver()
+        if not proxy.kept[-1][1].startswith("/v1/devices/"):
+            return answer
+        await proxy.session.patch("/v1/peers/phone", json={"device_key": other_key})
+        assert isinstance(answer.body, bytes)
+        view = json.loads(answer.body)
+        if not has_revision:
+            del view["revision"]
+        return web.json_response(view)
+
+    monkeypatch.setattr(proxy, "deliver", deliver_and_rekey)
+    proxy.rivals = iter([])
+    ended = await proxy.fail_over("device rekey phone --yes", has_second_server=False)
+    assert "changed meanwhile: device_key" in ended.err
+    assert await key_of_phone(proxy) == other_key
