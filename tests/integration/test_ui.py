@@ -381,6 +381,37 @@ def test_an_edit_does_not_overwrite_a_concurrent_edit(window: Browser, tmp_path:
             assert text in window.text("#panel .facts")
 
 
+def test_a_concurrent_change_stops_no_suspension_and_no_revocation_of_the_same_key(
+    window: Browser, tmp_path: Path
+) -> None:
+    client = Client(tmp_path / "admin.sock")
+    path = "/v1/peers/cpe-berlin-01"
+    with opened(window, tmp_path, 5, refusals=(412,)):
+        client.change("POST", "/v1/tenants", {"name": "mueller"})
+        open_berlin(window)
+        window.click("#suspend")
+        client.change("PATCH", path, {"description": "changed"})
+        submit(window, "cpe-berlin-01 is suspended")
+        window.wait_for("#resume")
+
+        window.click("#revoke")
+        window.type("#sure", "cpe-berlin-01")
+        key = client.get(path)["control_key"]
+        client.change("PATCH", path, {"control_key": str(PrivateKey.generate().public)})
+        window.click("#submit")
+        window.says("dialog .outcome.bad", "somebody else has changed this peer")
+        assert not client.get(path)["revoked"]
+        client.change("PATCH", path, {"control_key": key})
+        submit(window, "cpe-berlin-01 is revoked")
+        assert client.get(path)["revoked"]
+
+        window.go("tenants")
+        window.click('tr[data-key="mueller"]')
+        window.click("#suspend-tenant")
+        client.change("PATCH", "/v1/tenants/mueller", {"description": "changed"})
+        submit(window, "mueller is suspended")
+
+
 @pytest.mark.guarantee
 def test_a_tenant_manages_its_peers_and_sees_no_other_tenant_or_server(
     window: Browser, tmp_path: Path

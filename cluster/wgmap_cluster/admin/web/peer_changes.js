@@ -1,15 +1,16 @@
 // The dialogs that change a peer. Each request sends the revision that the operator saw as
-// If-Match.
+// If-Match, except a suspension: a tenant could delay it by changing its peer.
 //
 // The texts follow the table in state/life_cycle.py.
 
-import { change, peerPath } from "./api.js";
+import { change, get, peerPath } from "./api.js";
 import { ask, close, confirmations, field, outcome, tell, textInput } from "./dialogs.js";
 import { facts, make, splitWords, words } from "./dom.js";
 import { effects as cutPairs } from "./policy_changes.js";
 import * as session from "./session.js";
 import { isInSignedTenant, signingAdvice } from "./signing.js";
 
+const MAX_REVOKE_ATTEMPTS = 10;
 const CUT_OFF = "Connected agents drop its tunnels at once, and the others when they reconnect.";
 const STEPS = {
   suspend: {
@@ -67,10 +68,35 @@ function fullName(peer) {
   return session.seesSeveral ? `${peer.name} in tenant ${peer.tenant}` : peer.name;
 }
 
+// Return what identifies a peer whatever its settings are, or null for a group.
+function identity(peer) {
+  return peer.control_key ?? peer.device_key ?? peer.control_address;
+}
+
+// Revoke a peer even if it has changed meanwhile, but never another key under the same name.
+async function revoke(peer) {
+  let { revision } = peer;
+  for (let attempt = 1; ; attempt++) {
+    try {
+      return await change("POST", peerPath(peer, "/revoke"), {}, revision);
+    } catch (error) {
+      if (error.status !== 412 || !identity(peer) || attempt === MAX_REVOKE_ATTEMPTS) throw error;
+      const current = await get(peerPath(peer));
+      if (identity(current) !== identity(peer)) throw error;
+      revision = current.revision;
+    }
+  }
+}
+
+function send(action, peer) {
+  if (action === "revoke") return revoke(peer);
+  if (action === "delete") return change("DELETE", peerPath(peer), {}, peer.revision);
+  return change("POST", peerPath(peer, `/${action}`), {}, action === "suspend" ? null : peer.revision);
+}
+
 // Ask whether to suspend, resume, revoke or delete a peer, and call `done` after the change.
 export function confirm(action, peer, done) {
   const { verb, past, effects, isFinal = false } = STEPS[action];
-  const [method, path] = action === "delete" ? ["DELETE", peerPath(peer)] : ["POST", peerPath(peer, `/${action}`)];
   const texts = (!peer.revoked && STEPS_OF_KIND[peer.kind]?.[action]) || effects(peer);
   const renewal = isFinal && peer.signed ? signingAdvice("ending the certificate afterwards", "wgmap trust renew") : null;
   ask({
@@ -80,7 +106,7 @@ export function confirm(action, peer, done) {
     isDangerous: isFinal,
     confirmation: isFinal ? peer.name : null,
     submit: async () => {
-      const answer = await change(method, path, {}, peer.revision);
+      const answer = await send(action, peer);
       tell(`${peer.name} is ${past}`, confirmations(answer), ...answer.warnings.map((text) => outcome("warn", text)));
       done();
     },

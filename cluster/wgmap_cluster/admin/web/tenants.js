@@ -137,7 +137,8 @@ function suspendOrResume(row) {
     isDangerous: !row.suspended,
     subject: "this tenant",
     submit: async () => {
-      const answer = await change("POST", `${tenantPath(row.name)}/${verb.toLowerCase()}`, {}, row.etag);
+      // A suspension has no condition, so that nobody's change can delay it.
+      const answer = await change("POST", `${tenantPath(row.name)}/${verb.toLowerCase()}`, {}, row.suspended ? row.etag : null);
       tell(`${row.name} is ${row.suspended ? "resumed" : "suspended"}`, confirmations(answer));
     },
   });
