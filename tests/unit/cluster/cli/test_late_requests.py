@@ -127,6 +127,31 @@ async def test_a_repeated_suspension_outlasts_an_earlier_resumption(
     assert (await json_of(cluster, *subject.format("resume").split()))["changed"] is True
 
 
+@pytest.mark.parametrize(
+    ("give", "remedy"),
+    [
+        ("peer set a1 --add-tag admin", "peer set a1 --remove-tag admin --description new"),
+        ("group set edge --exit", "group set edge --no-exit --description new"),
+        ("tenant set acme --gateway-exit", "tenant set acme --no-gateway-exit --description new"),
+    ],
+)
+async def test_a_withdrawal_with_a_new_description_outlasts_an_earlier_request(
+    proxy: Proxy, give: str, remedy: str
+) -> None:
+    assert "504" in (await proxy.fail_over(give, has_second_server=False)).err
+    await proxy.run(remedy)
+    assert (await proxy.deliver()).status == 412
+
+
+@pytest.mark.slow
+async def test_a_policy_with_a_new_comment_outlasts_an_earlier_removal(proxy: Proxy) -> None:
+    await proxy.run(WEB)
+    assert "504" in (await proxy.fail_over("policy remove --yes", has_second_server=False)).err
+    (proxy.directory / "web").write_text("# kept\n" + POLICY.format(name="web", port=443))
+    await proxy.run(WEB)
+    assert (await proxy.deliver()).status == 412
+
+
 async def test_a_repetition_does_not_undo_a_change_that_followed_its_first_copy(
     proxy: Proxy,
 ) -> None:
