@@ -139,7 +139,7 @@ def parse_host(text: str) -> str:
 def parse_address(text: str) -> IPAddress:
     """Parse an address. Raises ValueError, also for a zone, which is valid on one host only."""
     address = ipaddress.ip_address(text)
-    if address.version == 6 and address.scope_id is not None:
+    if isinstance(address, ipaddress.IPv6Address) and address.scope_id is not None:
         msg = f"{text!r} has a zone"
         raise ValueError(msg)
     return address

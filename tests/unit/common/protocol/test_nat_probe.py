@@ -32,7 +32,7 @@ def test_the_answer_to_a_probe_carries_the_source_endpoint_that_the_server_saw(
     assert reply is not None
     assert len(reply) <= len(probe(KEY, nonce)), "no amplification"
     address = seen.address
-    if address.version == 6:  # mapped addresses decode as IPv4
+    if isinstance(address, ipaddress.IPv6Address):  # mapped addresses decode as IPv4
         address = address.ipv4_mapped or address
     assert read(reply, nonce) == Reflection(Endpoint(address, seen.port), time, COOKIE)
 
