@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import re
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -67,6 +68,7 @@ class Host:
 
         state = self._in_kernel(read)
         ruleset = self.agent.namespace.run("nft", "--terse", "list ruleset")
+        ruleset = re.sub(r"\t# count \d+", "", ruleset)  # nft 1.1.6 counts a set's elements.
         state[Kind.FIREWALL, table_name(self.agent.tun)] = sorted(ruleset.splitlines())
         for device in (Interface.CONTROL, Interface.DATA):
             shown = self.agent.namespace.run("wg", "show", self.names[device], "dump")

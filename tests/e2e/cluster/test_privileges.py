@@ -69,8 +69,12 @@ def has_a_key(server: Server, role: str) -> bool:
 
 
 def descriptors(pid: int) -> set[str]:
-    """Return the kinds of a process's descriptors, and the paths of its open files."""
-    return {str(link.readlink()).split(":")[0] for link in Path(f"/proc/{pid}/fd").iterdir()}
+    """Return the kinds of a process's descriptors, and the paths of its open files.
+
+    libffi is left out: since Python 3.14, importing ctypes makes it keep its own code open.
+    """
+    held = {str(link.readlink()).split(":")[0] for link in Path(f"/proc/{pid}/fd").iterdir()}
+    return {each for each in held if not Path(each).match("/usr/lib/*/libffi.so.*")}
 
 
 def get(port: int, path: str) -> int:

@@ -47,8 +47,11 @@ async def test_a_token_finds_a_tenant_that_another_server_has_just_made(
     opened: Opened, monkeypatch: pytest.MonkeyPatch, method: str, path: str
 ) -> None:
     lag_behind(opened, monkeypatch, SetTenant(7, ORIGIN, (), name="acme"))
-    async with opened.session(opened.tokens["admin"]) as session:
-        assert (await session.request(method, f"/v1/{path}")).status == 200
+    async with (
+        opened.session(opened.tokens["admin"]) as session,
+        session.request(method, f"/v1/{path}") as response,
+    ):
+        assert response.status == 200
 
 
 async def test_the_admin_socket_finds_a_peer_that_another_server_has_just_made(

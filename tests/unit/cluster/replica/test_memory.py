@@ -13,6 +13,7 @@ async def test_loading_a_snapshot_frees_the_old_state_and_keeps_the_new_state() 
     machine = driver.machine
     replaced = machine.state
     task = asyncio.create_task(free_replaced_states(machine))
+    await asyncio.sleep(0)  # The task must see the old state.
     install = await asyncio.to_thread(machine.load, iter(machine.snapshot()))
     assert machine.state is replaced, "loading changes nothing"
     assert replaced.peers
