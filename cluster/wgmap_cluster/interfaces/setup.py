@@ -96,14 +96,15 @@ def _load_own_key(config: ServerConfig, name: str, expected: bytes) -> PrivateKe
 async def open_interface(name: str) -> WireGuardInterface:
     """Open an interface to read or configure its peers. Raises WireGuardError and ConfigError."""
     backend = await probe.choose()
-    return await backend.open(name)
+    return await backend.open(name, offloads=False)
 
 
 async def ensure_interface(
     backend: Backend, network: Network, spec: TunnelSpec
 ) -> WireGuardInterface:
     """Open or create an interface and correct it. Raises WireGuardError and NetworkError."""
-    wireguard = await backend.open(spec.interface)
+    # The firewall's rate limits must count each datagram.
+    wireguard = await backend.open(spec.interface, offloads=False)
     try:
         state = await wireguard.read_settings()
         # Setting a private key ends all sessions of an interface, even if the key is the same.
