@@ -4,7 +4,7 @@
 # Without apt, it names the missing programs, and goes on if there are none.
 #
 #   scripts/setup.sh PROFILE...     demo, dev, etcd, browser, resolved, rollout, machines, packages,
-#                                   firewalls, roots, guest, qemu, linux, image, fuzz, bench or ansible
+#                                   compiler, firewalls, roots, guest, qemu, linux, image, fuzz, bench or ansible
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -214,7 +214,10 @@ for profile in "$@"; do
         apt_install systemd-container openssh-client
         ;;
     packages)
-        apt_install ca-certificates python3-venv python3-dev gcc libc6-dev apt-utils gpg gpg-agent
+        apt_install ca-certificates python3-venv apt-utils gpg gpg-agent
+        ;;
+    compiler)
+        apt_install ca-certificates python3-venv python3-dev gcc libc6-dev
         ;;
     roots)
         apt_install mmdebstrap debian-archive-keyring

@@ -2,6 +2,8 @@
 # The releases of Debian and Ubuntu that wgmap supports, and root file systems of them.
 #
 #   scripts/suite.sh list
+#   scripts/suite.sh check SUITE
+#       Fails with a message unless the suite is one of them.
 #   scripts/suite.sh root SUITE [OPTION...]
 #       Prints the path of a minimal root, made with these options of mmdebstrap. It is made once,
 #       and kept in $WGMAP_ROOTS (build/roots). Remove it to get a newer one.
@@ -9,12 +11,12 @@
 #       Runs a command in a throwaway copy of a root, with this machine's network. The directories
 #       are shared under their own paths, and the first one is the working directory.
 #   scripts/suite.sh build SUITE DIRECTORY... -- COMMAND...
-#       The same, with what wheelhouse.sh and package.py need. This machine's own release needs no root.
+#       The same, with Python and a C compiler. This machine's own release needs no root.
 set -euo pipefail
 scripts=$(dirname "$(realpath "$0")")
 roots=${WGMAP_ROOTS:-${scripts%/*}/build/roots}
 
-SUITES=(bookworm trixie noble) # Debian 12, Debian 13, Ubuntu 24.04
+SUITES=(bookworm trixie noble resolute) # Debian 12 and 13, Ubuntu 24.04 and 26.04
 UBUNTU=http://archive.ubuntu.com/ubuntu
 UBUNTU_PORTS=http://ports.ubuntu.com/ubuntu-ports
 UBUNTU_KEYS=pool/main/u/ubuntu-keyring/ubuntu-keyring_2023.11.28.1_all.deb
@@ -46,7 +48,7 @@ bootstrap() { # DIRECTORY SUITE OPTION...
     local options=("${@:3}") mirrors=()
     work=$(mktemp -d "$1.XXXXXX")
     trap 'rm -rf --one-file-system "$work"' EXIT
-    if [[ $2 == noble ]]; then
+    if [[ $2 == noble || $2 == resolute ]]; then
         # Debian 12 has no package with Ubuntu's keys.
         /usr/lib/apt/apt-helper -qq -o APT::Sandbox::User=root download-file \
             "$UBUNTU/$UBUNTU_KEYS" "$work/keys.deb" "SHA256:$UBUNTU_KEYS_SHA256"
@@ -95,10 +97,10 @@ build() { # SUITE DIRECTORY... -- COMMAND...
     local base
     check_suite "$1"
     if grep -qx "VERSION_CODENAME=$1" /etc/os-release; then
-        "$scripts/setup.sh" packages >&2
+        "$scripts/setup.sh" compiler >&2
         cd "$2"
         while [[ $1 != -- ]]; do shift; done
-        PATH=/usr/sbin:/usr/bin PYTHON=python3 "${@:2}"
+        PATH=/usr/sbin:/usr/bin "${@:2}"
     else
         base=$(root "$1" --include=python3-venv,python3-dev,gcc,libc6-dev)
         enter "$base" "${@:2}"
@@ -108,6 +110,7 @@ build() { # SUITE DIRECTORY... -- COMMAND...
 shopt -s inherit_errexit
 case ${1:-} in
 list) echo "${SUITES[*]}" ;;
+check) check_suite "$2" ;;
 root | enter | build | bootstrap | inside) "$@" ;;
 *)
     echo "$0: there is no command '${1:-}'; the top of this file lists them" >&2

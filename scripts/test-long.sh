@@ -102,8 +102,8 @@ fuzz)
 packaged)
     scripts/setup.sh guest packages
     rm -rf build/guest/packages
-    wheelhouse=$(PYTHON=/usr/bin/python3 scripts/wheelhouse.sh build/guest/packages | tail -n 1)
-    /usr/bin/python3 scripts/package.py "$wheelhouse" build/guest/packages
+    scripts/package.py agent "$(dpkg --print-architecture)" build/guest/packages
+    scripts/package.py server build/guest/packages "$(sed -n 's/^VERSION_CODENAME=//p' /etc/os-release)"
     [[ -d build/guest/networkd ]] || tests/guest/unpack.sh trixie build/guest/networkd \
         systemd lib{systemd-shared,c6,ssl3t64,mount1,blkid1,selinux1,cap2}
     pytest_in_guest user-mode 2 tests/e2e/agent/test_backends.py tests/packaged "$@"
