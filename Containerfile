@@ -16,25 +16,20 @@ RUN apt-get update \
 FROM runtime AS build
 RUN apt-get update \
     && DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends \
-        ca-certificates gcc libc6-dev python3-dev python3-venv
+        ca-certificates python3-venv
 WORKDIR /source
-COPY LICENSE README.md pyproject.toml ./
-COPY deploy/requirements.lock deploy/requirements-build.lock deploy/
-COPY scripts/wheelhouse.sh scripts/
+COPY pyproject.toml ./
+COPY deploy/requirements.lock deploy/
+COPY scripts/package.py scripts/wheels.py scripts/
 COPY agent agent
-COPY cluster cluster
 COPY common common
-# Only this step downloads Python packages, and it checks them against the hashes of the locks.
-RUN scripts/wheelhouse.sh dist
-RUN mkdir wheels \
-    && tar --extract --file dist/*.tar --directory wheels \
-    && python3 -m venv /opt/wgmap \
-    && /opt/wgmap/bin/pip install --no-index --find-links wheels wgmap \
-    && /opt/wgmap/bin/pip uninstall --yes pip setuptools
+# Only this step downloads Python packages, and it checks them against the hashes of the lock.
+RUN python3 scripts/package.py image /image
 
 FROM runtime
-COPY --from=build /opt/wgmap /opt/wgmap
-RUN ln -s /opt/wgmap/bin/wgmap-agent /usr/local/bin/ \
+COPY --from=build /image/usr /usr
+# The files of an image never change, so Python need not compare the bytecode with them.
+RUN python3 -m compileall -q --invalidation-mode unchecked-hash /usr/lib/wgmap-agent/modules \
     && mkdir --mode=0700 /var/lib/wgmap-agent
 VOLUME /var/lib/wgmap-agent
 EXPOSE 51820/udp

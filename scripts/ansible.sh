@@ -2,7 +2,7 @@
 # Makes this checkout Ansible's control host: packages, Ansible, the collection, and the operator's
 # three files. It never overwrites one of those, so run it again after each update of the checkout.
 #
-#   scripts/ansible.sh [SUITE...]     the machines' releases (default: that of this machine)
+#   scripts/ansible.sh [SUITE... | none]     the map servers' releases (default: that of this machine)
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -13,20 +13,28 @@ own_suite() {
     suite=$(sed -n 's/^VERSION_CODENAME=//p' /etc/os-release)
     supported=$(scripts/suite.sh list)
     if [[ " $supported " != *" $suite "* ]]; then
-        echo "$0: wgmap has no packages for this machine's release;" \
-            "name those of your machines in SUITES, from: $supported" >&2
+        echo "$0: a map server cannot run this machine's release. Name that of your map servers" \
+            "in SUITES, from: $supported. SUITES=none builds only the agent's packages." >&2
         exit 2
     fi
     echo "$suite"
 }
 
 # Directories count too, because their mtime reveals a deleted file.
-is_current() { # SUITE
-    local package
-    for package in "dist/$1"/wgmap-{agent,server}_*.deb; do
-        [[ -f $package ]] || return 1
-        [[ -z $(find "${SOURCES[@]}" \( -name __pycache__ -o -path deploy/ansible \) -prune \
-            -o -newer "$package" -print -quit) ]] || return 1
+is_current() { # FILE
+    [[ -f $1 && -z $(find "${SOURCES[@]}" \( -name __pycache__ -o -path deploy/ansible \) -prune \
+        -o -newer "$1" -print -quit) ]]
+}
+
+# All packages are built together, so those of this machine's architecture stand for the others.
+has_packages() { # SUITE...
+    local latest server suite
+    latest=dist/$(dpkg --print-architecture)
+    is_current "$latest"/wgmap-agent_*.deb || return 1
+    [[ $* != none ]] || return 0
+    server=$(basename "$latest"/wgmap-server_*.deb)
+    for suite in "$@"; do
+        is_current "dist/apt/pool/$suite/$server" || return 1
     done
 }
 
@@ -53,9 +61,8 @@ write_once() { # FILE COMMAND...
 }
 
 suites=${*:-$(own_suite)}
-for suite in $suites; do
-    is_current "$suite" || scripts/packages.sh dist "$suite"
-done
+# shellcheck disable=SC2086 # one argument for each suite
+has_packages $suites || scripts/packages.sh dist $suites
 scripts/setup.sh ansible
 site_packages=$(.venv-ansible/bin/python -c 'import site; print(site.getsitepackages()[0])')
 link_collection "$site_packages"

@@ -23,6 +23,7 @@ jobs:
           - {name: python-3.11-part-3, image: "debian:12", command: SHARD=3/3 .ci/run}
           - {name: python-3.12, image: "ubuntu:24.04", command: make test}
           - {name: python-3.13, image: "debian:13", command: make test}
+          - {name: python-3.14, image: "ubuntu:26.04", command: make test}
     container:
       image: ${{ matrix.image }}
       options: --privileged --init # The tests create network namespaces and TUN devices.

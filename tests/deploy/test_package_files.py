@@ -86,9 +86,9 @@ def test_wireguard_go_may_bind_the_spare_control_port() -> None:
 
 
 @pytest.mark.parametrize(
-    "path", [f"{UNITS}/{AGENT}-wg@.service", f"usr/lib/{AGENT}/raise-socket-buffers"]
+    "path", [f"{UNITS}/{AGENT}-wg@.service", f"usr/lib/{AGENT}/raise-socket-buffers", f"usr/lib/{AGENT}/bytecode", "DEBIAN/triggers"]
 )
-def test_both_packages_run_wireguard_go_in_the_same_way(path: str) -> None:
+def test_both_packages_run_wireguard_go_and_keep_bytecode_in_the_same_way(path: str) -> None:
     servers = read(SERVER, path.replace(AGENT, SERVER))
     as_server = read(AGENT, path).replace(AGENT, SERVER)
     assert as_server == servers

@@ -4,6 +4,7 @@ The packages here are empty. tests/release installs the real ones on each distri
 """
 
 import os
+import re
 import shutil
 import subprocess
 from itertools import pairwise
@@ -11,12 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from scripts.package import debian_version
+from scripts.package import PYTHONS, debian_version, python_relations
 
 pytestmark = pytest.mark.skipif(not shutil.which("apt-get"), reason="this machine has no apt")
 
 SCRIPTS = Path(__file__).parents[2] / "scripts"
-VERSION = "0.2.0-1~debian12"
+VERSION = "0.4.0-1"
 CONTROL = f"""\
 Package: wgmap-agent
 Version: {VERSION}
@@ -111,13 +112,31 @@ def test_an_unknown_signing_key_is_an_error_and_leaves_the_repository_intact(
     assert f"Version: {VERSION}" in offered(repository, repository / "wgmap.asc", tmp_path)
 
 
-def test_versions_sort_by_release_and_then_by_distribution() -> None:
-    releases = ("0.2.0.dev1", "0.2.0a1", "0.2.0rc1", "0.2.0", "0.2.0.post1", "0.2.1", "0.10.0")
-    versions = [
-        debian_version(release, {"ID": "debian", "VERSION_ID": number})
-        for release in releases
-        for number in ("12", "13")
-    ]
-    assert VERSION in versions
-    for older, newer in pairwise(versions):
-        assert run("dpkg", "--compare-versions", older, "lt", newer).returncode == 0, newer
+def holds(version: str, relation: str, other: str) -> bool:
+    return run("dpkg", "--compare-versions", version, relation, other).returncode == 0
+
+
+def test_versions_sort_by_release_and_then_by_their_pythons() -> None:
+    releases = ("0.4.0.dev1", "0.4.0a1", "0.4.0rc1", "0.4.0", "0.4.0.post1", "0.4.1", "0.10.0")
+    choices = [], ["3.11"], ["3.13"], ["3.11", "3.13"], ["3.11", "3.12", "3.13"], ["3.14"]
+    versions = [debian_version(release, pythons) for release in releases for pythons in choices]
+    assert {VERSION, "0.4.0-1+py313.311"} < set(versions)
+    for older, newer in pairwise(["0.3.0-1~ubuntu24.04", *versions]):
+        assert holds(older, "<<", newer), newer
+
+
+@pytest.mark.parametrize(
+    "pythons", [["3.12"], ["3.13", "3.11"], ["3.11", "3.14"], list(PYTHONS.values())], ids=" ".join
+)
+def test_a_package_admits_exactly_its_pythons(pythons: list[str]) -> None:
+    def admits(python: str) -> bool:
+        return all(
+            any(holds(f"{python}.2-1", *each) for each in re.findall(r"\((\S+) (\S+)\)", relation))
+            for relation in python_relations(pythons).split(",")
+        )
+
+    assert set(filter(admits, (f"3.{minor}" for minor in range(10, 16)))) == set(pythons)
+
+
+def test_each_suite_has_a_python() -> None:
+    assert set(run(SCRIPTS / "suite.sh", "list").stdout.split()) == PYTHONS.keys()

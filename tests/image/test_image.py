@@ -153,7 +153,7 @@ def assert_traffic_flows(lab: Lab, name: str = PEER) -> None:
 
 
 def test_the_image_has_the_programs_that_the_agent_runs_and_no_build_tools(podman: Podman) -> None:
-    programs = "wireguard-go nft cc gcc as ld make pip /opt/wgmap/bin/pip"
+    programs = "wireguard-go nft cc gcc as ld make pip /usr/lib/wgmap-agent/bin/pip"
     script = f"for program in {programs}; do command -v $program; done"
     with podman.container("--entrypoint=sh", command=("-c", script)):
         podman.exit_code()

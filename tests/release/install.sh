@@ -37,13 +37,24 @@ cp -r "$1/dists" /srv/wgmap
 update
 apt-get install -y -qq --no-install-recommends wgmap-agent wgmap-server >/dev/null
 for package in wgmap-agent wgmap-server; do
-    [[ $(dpkg-query -W -f '${Version}' "$package") == "$2-1~$ID$VERSION_ID" ]]
+    [[ $(dpkg-query -W -f '${Version}' "$package") == "$2"-1* ]]
     "$package" --version | grep -F "$2"
 done
-/usr/lib/wgmap-server/bin/python -I -c "import wgmap_cluster.log.etcd.client"
+for package in wgmap-agent wgmap-server; do
+    "/usr/lib/$package/bin/python" -I tests/release/import_all.py
+    # A new Python finds no bytecode of its own, and dpkg then runs the trigger.
+    "/usr/lib/$package/bytecode" remove
+done
+apt-get install -y -qq --reinstall python3-minimal >/dev/null
+for package in wgmap-agent wgmap-server; do
+    compgen -G "/usr/lib/$package/modules/wgmap/__pycache__/*.pyc" >/dev/null
+done
 
 apt-get install -y -qq --no-install-recommends wireguard-go iputils-ping pipx \
     gcc libc6-dev python3-dev >/dev/null
 pipx install .
 
 unshare --net tests/release/operate.sh "$PIPX_BIN_DIR/wgmap"
+
+dpkg --remove wgmap-agent wgmap-server
+[[ -z $(find /usr/lib -maxdepth 1 -name 'wgmap*') ]]

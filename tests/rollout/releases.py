@@ -13,6 +13,7 @@ from pathlib import Path
 from rollout import suites
 from rollout.commands import run
 from rollout.site import REPOSITORY
+from scripts.package import own_architecture
 from wgmap import __version__
 
 NEXT = f"{__version__}.post1"
@@ -25,7 +26,7 @@ SOURCES = (
     "deploy/requirements.lock",
     "deploy/requirements-build.lock",
     "scripts/package.py",
-    "scripts/wheelhouse.sh",
+    "scripts/wheels.py",
     "tests/rollout/releases.py",
     "pyproject.toml",
     "LICENSE",
@@ -61,12 +62,13 @@ def _digest() -> str:
 
 
 def _build(work: Path) -> Path:
-    """Build all packages into a new directory below ``work``, and return it."""
+    """Build the packages that the machines need into a new directory below ``work``, and return it."""
     directory = work / "packages"
     directory.mkdir()
-    shared = [REPOSITORY, work]
-    wheelhouse = suites.CHOSEN.run(shared, "scripts/wheelhouse.sh", work).splitlines()[-1]
-    suites.CHOSEN.run(shared, "python3", "scripts/package.py", wheelhouse, directory)
+    caches = f"WGMAP_ROOTS={suites.CACHE}", f"WGMAP_WHEELS={suites.CACHE}/wheels"
+    build = "env", *caches, REPOSITORY / "scripts/package.py"
+    run(*build, "agent", own_architecture(), directory, timeout_s=suites.BUILD_S)
+    run(*build, "server", directory, suites.CHOSEN.name, timeout_s=suites.BUILD_S)
     for package in sorted(directory.glob("*.deb")):
         _repack_as_next(package, work / package.stem)
     return directory
@@ -78,9 +80,6 @@ def _repack_as_next(package: Path, tree: Path) -> None:
     [module] = tree.glob("usr/lib/**/wgmap/__init__.py")
     for file in (module, tree / "DEBIAN/control"):
         file.write_text(file.read_text().replace(__version__, NEXT))
-    # Python never compares the packaged bytecode with its source.
-    compile_module = "python3", "-Im", "compileall", "-f", "--invalidation-mode=unchecked-hash"
-    suites.CHOSEN.run([tree], *compile_module, module)
     checksums = "find usr -type f -exec md5sum {} + > DEBIAN/md5sums"
     run("env", f"--chdir={tree}", "sh", "-c", checksums)
     target = package.with_name(package.name.replace(__version__, NEXT))

@@ -62,9 +62,5 @@ class Suite:
         command = "env", f"WGMAP_ROOTS={CACHE}", SCRIPT, "root", self.name, *options
         return Path(run(*command, timeout_s=BUILD_S).strip())
 
-    def run(self, shared: list[Path], *command: object) -> str:
-        """Run a build command on this distribution release, in the first ``shared`` directory."""
-        return run(SCRIPT, "build", self.name, *shared, "--", *command, timeout_s=BUILD_S)
-
 
 CHOSEN = Suite(os.environ.get("WGMAP_ROLLOUT_SUITE", "bookworm"))

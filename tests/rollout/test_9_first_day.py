@@ -20,6 +20,7 @@ from rollout.fleet import SERVERS, Fleet
 from rollout.plays import Play, Recap
 from rollout.probes import ping, wait_for
 from rollout.site import CONTROL_HOST, NETWORK, REPOSITORY, Site
+from scripts.package import own_architecture
 from wgmap import __version__
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(3600)]
@@ -132,8 +133,8 @@ class Day(Fleet):
             shutil.copytree(REPOSITORY / name, self.checkout / name, ignore=without_caches)
         for name in ("Makefile", "pyproject.toml", "README.md", "LICENSE"):
             shutil.copy2(REPOSITORY / name, self.checkout)
-        for folder in ("dist", "dist/apt/pool"):
-            target = self.checkout / folder / suites.CHOSEN.name
+        for folder in (own_architecture(), f"apt/pool/{suites.CHOSEN.name}"):
+            target = self.checkout / "dist" / folder
             target.mkdir(parents=True)
             for package in self.packages.glob(f"*_{__version__}-*.deb"):
                 shutil.copy(package, target)

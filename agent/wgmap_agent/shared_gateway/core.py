@@ -26,7 +26,7 @@ class Version(NamedTuple):
     tenant: str  # the ID; empty if the slot is damaged or half made
     digest: str  # of the files with which its programs were started; empty before that
     certified: str = ""  # from ``files.certified_digest``
-    basis: str = ""  # the release and the machine's settings with which its programs were started
+    basis: str = ""  # the release, Python and machine's settings with which its programs started
 
 
 class Start(Enum):

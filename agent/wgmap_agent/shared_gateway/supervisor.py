@@ -7,6 +7,7 @@ repeats on its own, so that a silent server or a slow tenant delays no failover.
 import asyncio
 import fcntl
 import shutil
+import sys
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
@@ -75,7 +76,8 @@ class Plan(NamedTuple):
             self.tenants[slot].id,
             files.digest(content),
             files.certified_digest(content),
-            f"{__version__}/{self.settings}",
+            # An upgrade of the distribution removes the Python on which a tenant's agent runs.
+            f"{__version__}/{sys.implementation.cache_tag}/{self.settings}",
         )
 
 
