@@ -86,7 +86,13 @@ def test_wireguard_go_may_bind_the_spare_control_port() -> None:
 
 
 @pytest.mark.parametrize(
-    "path", [f"{UNITS}/{AGENT}-wg@.service", f"usr/lib/{AGENT}/raise-socket-buffers", f"usr/lib/{AGENT}/bytecode", "DEBIAN/triggers"]
+    "path",
+    [
+        f"{UNITS}/{AGENT}-wg@.service",
+        f"usr/lib/{AGENT}/raise-socket-buffers",
+        f"usr/lib/{AGENT}/bytecode",
+        "DEBIAN/triggers",
+    ],
 )
 def test_both_packages_run_wireguard_go_and_keep_bytecode_in_the_same_way(path: str) -> None:
     servers = read(SERVER, path.replace(AGENT, SERVER))

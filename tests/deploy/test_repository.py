@@ -118,7 +118,14 @@ def holds(version: str, relation: str, other: str) -> bool:
 
 def test_versions_sort_by_release_and_then_by_their_pythons() -> None:
     releases = ("0.4.0.dev1", "0.4.0a1", "0.4.0rc1", "0.4.0", "0.4.0.post1", "0.4.1", "0.10.0")
-    choices = [], ["3.11"], ["3.13"], ["3.11", "3.13"], ["3.11", "3.12", "3.13"], ["3.14"]
+    choices: tuple[list[str], ...] = (
+        [],
+        ["3.11"],
+        ["3.13"],
+        ["3.11", "3.13"],
+        ["3.11", "3.12", "3.13"],
+        ["3.14"],
+    )
     versions = [debian_version(release, pythons) for release in releases for pythons in choices]
     assert {VERSION, "0.4.0-1+py313.311"} < set(versions)
     for older, newer in pairwise(["0.3.0-1~ubuntu24.04", *versions]):

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts.package import PACKAGES, PackageTree
+from scripts.package import SERVER, PackageTree
 from support.documents import pages
 from support.documents.shell import shell
 from support.netns import netbed
@@ -18,8 +18,7 @@ API = "http://127.0.0.1:9090/api/v1"
 
 
 def test_the_packages_alert_fires_without_a_server_and_resolves_after_init(tmp_path: Path) -> None:
-    [package] = (each for each in PACKAGES if each.name == "wgmap-server")
-    PackageTree(package, tmp_path).add_files()
+    PackageTree(SERVER, tmp_path).add_files()
     guide = pages.read("operate/monitoring")
     for path in re.findall(r"/(usr/share/[\w/.-]+)", guide):
         assert (tmp_path / path).is_file()

@@ -62,7 +62,7 @@ def _digest() -> str:
 
 
 def _build(work: Path) -> Path:
-    """Build the packages that the machines need into a new directory below ``work``, and return it."""
+    """Build what the machines need into a new directory below ``work``, and return that."""
     directory = work / "packages"
     directory.mkdir()
     caches = f"WGMAP_ROOTS={suites.CACHE}", f"WGMAP_WHEELS={suites.CACHE}/wheels"

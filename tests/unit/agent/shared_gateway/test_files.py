@@ -127,6 +127,13 @@ def test_new_settings_and_a_new_release_need_a_restart(monkeypatch: pytest.Monke
     assert plan.version(0) != version
 
 
+def test_a_new_python_needs_a_restart(monkeypatch: pytest.MonkeyPatch) -> None:
+    plan = supervisor.Plan(Mock(), Mock(), {0: Mock(id="a")}, {0: make()}, {})
+    version = plan.version(0)
+    monkeypatch.setattr("sys.implementation.cache_tag", "cpython-399")
+    assert plan.version(0) != version
+
+
 def test_only_a_public_overlay_is_fixed_in_a_tenants_configuration() -> None:
     assert "overlay" not in tomllib.loads(make()["agent.toml"])["agent"]
     public = make(identity=IDENTITY.replace("10.66.", "198.18.").replace("fd77", "2001:db8"))
