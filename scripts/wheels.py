@@ -109,8 +109,8 @@ def compiled(suite: str, architecture: str) -> list[Path]:
                 pip = *inside, work / "venv/bin/python", *PIP
                 run(*inside, "python3", "-m", "venv", "venv")
                 run(*pip, "install", *LOCKED_ONLY, "--requirement", BUILD_LOCK)
-                options = "--no-build-isolation", "--no-cache-dir", "--wheel-dir=wheels"
-                run(*pip, "wheel", *LOCKED_ONLY, *options, "--requirement=lock")
+                options = "--use-pep517", "--no-build-isolation", "--no-cache-dir"
+                run(*pip, "wheel", *LOCKED_ONLY, *options, "--wheel-dir=wheels", "-r", "lock")
                 (work / "wheels").rename(directory)
     return sorted(directory.glob("*.whl"))
 
