@@ -19,7 +19,7 @@ demo: ## Show three servers and four agents over real WireGuard; KEEP=1 leaves a
 	@scripts/as-root .venv/bin/python -P -m wgmap_chaos.demo $(ENGINE:%=--engine %) $(if $(filter-out 0,$(KEEP)),--keep)
 lab-down: ## End the lab that `make demo KEEP=1` has left
 	@scripts/as-root .venv/bin/wgmap-chaos lab down
-ansible: ## Prepare a deployment: packages, Ansible, ansible.cfg, inventory.yml and backup.key; SUITES
+ansible: ## Prepare a deployment: packages, Ansible, ansible.cfg, inventory.yml and .wgmap/backup.key; SUITES
 	@scripts/ansible.sh $(SUITES)
 setup: ## Install missing Debian packages (with sudo) and the development tools into .venv
 	@scripts/setup.sh dev

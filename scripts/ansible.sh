@@ -48,8 +48,8 @@ write_once() { # FILE COMMAND...
         return
     fi
     echo "writing: $1"
-    "${@:2}" >".venv-ansible/$1"
-    mv --no-clobber ".venv-ansible/$1" "$1"
+    "${@:2}" >".venv-ansible/${1##*/}"
+    mv --no-clobber ".venv-ansible/${1##*/}" "$1"
 }
 
 suites=${*:-$(own_suite)}
@@ -62,11 +62,20 @@ link_collection "$site_packages"
 hide_dsa_warning "$site_packages"
 write_once ansible.cfg cat deploy/ansible/ansible.example.cfg
 write_once inventory.yml cat deploy/ansible/inventory.example.yml
-(umask 077 && write_once backup.key wg genkey)
+# Ansible parses no hidden directory as an inventory. Release 0.3 put the key beside the inventory.
+backup_key=.wgmap/backup.key
+[[ -e $backup_key || ! -e backup.key ]] || backup_key=backup.key
+(
+    umask 077
+    mkdir -p .wgmap
+    write_once .wgmap/.gitignore echo '*'
+    write_once "$backup_key" wg genkey
+)
 
 cat <<END
 
-The packages for $suites are in dist. Keep a safe copy of backup.key: no backup can be restored without it.
+The packages for $suites are in dist. Keep a safe copy of $backup_key: no backup can be restored without it.
+If a colleague has deployed the cluster, replace that file with theirs.
 Next, as docs/deploy/first-day.md explains:
 
     . .venv-ansible/bin/activate

@@ -22,7 +22,10 @@ def test_a_cluster_is_created_only_if_all_servers_are_known_to_be_empty(
         name: fake_host(
             tmp_path / name,
             programs={"wgmap-server": f'echo "{name}: $*" >> {calls}'},
-            result={"server": {"is_member": name == "ms3" and third == "member"}},
+            result={
+                "server": {"is_member": name == "ms3" and third == "member"},
+                "stat": {"exists": False},
+            },
         )
         for name in ("ms1", "ms2", "ms3")
     }

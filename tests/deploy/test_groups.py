@@ -92,6 +92,12 @@ def test_a_group_is_created_once_and_keeps_its_gateway_key_and_devices(
         key_file.unlink()
         played = enrol(control)
         assert played.code == 2
+        assert f"{key_file} is missing" in played.output
+        assert not key_file.exists()
+
+        key_file.write_text(PrivateKey.generate().encode())
+        played = enrol(control)
+        assert played.code == 2
         assert f"devices know the key {key.public}" in played.output
         assert client.get("/v1/audit") == audit
 

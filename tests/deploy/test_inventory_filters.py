@@ -73,21 +73,31 @@ def pem(body: str) -> str:
     return f"-----BEGIN CERTIFICATE-----\n{body}\n-----END CERTIFICATE-----\n"
 
 
-def test_only_a_server_that_was_not_contacted_keeps_its_former_certificate() -> None:
-    hostvars = {
-        "asked": {"map_server_certificate": pem("new")},
-        "off": {},
-        "empty": {},
-        "removed": {"map_server_is_removed": True},
+def surveyed(host: str, certificate: str, *, name: str = "", is_member: bool = True) -> object:
+    settings = {"server": {"name": name or host}}
+    server = {"settings": settings, "is_member": is_member, "certificate": certificate}
+    return {"item": host, "server": server}
+
+
+def test_only_a_member_on_its_own_machine_replaces_its_former_certificate() -> None:
+    survey = [
+        surveyed("asked", pem("new")),
+        {"item": "off", "unreachable": True},
+        surveyed("empty", pem("new"), is_member=False),
+        surveyed("mistyped", pem("new"), name="asked"),
+        surveyed("removed", pem("new")),
+    ]
+    hostvars = {host: {} for host in ("asked", "off", "empty", "mistyped")} | {
+        "removed": {"map_server_is_removed": True}
     }
     former = "".join(f"# {host}\n{pem(host)}" for host in ("asked", "off", "removed", "gone"))
-    found = INVENTORY.certificates(hostvars, hostvars, former.rstrip())
+    found = INVENTORY.certificates(survey, hostvars, [f"# off\n{pem('stale')}", former.rstrip()])
     assert found == f"# asked\n{pem('new')}# off\n{pem('off')}"
 
 
 def test_a_server_cannot_add_a_certificate_under_another_name() -> None:
-    hostvars = {"ms1": {"map_server_certificate": f"{pem('own')}# ms2\n{pem('forged')}"}}
-    assert INVENTORY.certificates(hostvars, hostvars, "") == f"# ms1\n{pem('own')}"
+    survey = [surveyed("ms1", f"{pem('own')}# ms2\n{pem('forged')}")]
+    assert INVENTORY.certificates(survey, {"ms1": {}}, []) == f"# ms1\n{pem('own')}"
 
 
 @pytest.mark.parametrize(

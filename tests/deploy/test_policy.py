@@ -76,7 +76,7 @@ def test_check_mode_only_shows_the_differences(control: ControlHost, tmp_path: P
     assert "added: office" in played.output, played.output
     assert "the tenant is new" in played.output
     assert client.get("/v1/audit") == audit
-    assert not (tmp_path / "deployed.json").exists()
+    assert not (tmp_path / ".wgmap").exists()
 
 
 def test_a_policy_is_applied_once_and_its_manual_removal_is_not_undone(

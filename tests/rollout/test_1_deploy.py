@@ -60,7 +60,7 @@ def test_the_certificates_beside_the_inventory_verify_every_server(fleet: Fleet)
     site = fleet.site
     client = "ip", "netns", "exec", site.bridge, sys.executable, "-c", HANDSHAKE
     for name in fleet.servers:
-        run(*client, site.machines[name].address, site.directory / "api.crt")
+        run(*client, site.machines[name].address, site.directory / ".wgmap/api.crt")
 
 
 def test_a_repeated_deployment_changes_nothing(fleet: Fleet) -> None:

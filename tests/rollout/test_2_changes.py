@@ -159,7 +159,7 @@ def test_a_rebooted_machine_rejoins_without_a_playbook(fleet: Fleet) -> None:
 
 def test_adding_and_removing_a_server_updates_the_scrape_targets(fleet: Fleet) -> None:
     address = fleet.site.machines[SPARE].address
-    certificates = fleet.site.directory / "api.crt"
+    certificates = fleet.site.directory / ".wgmap/api.crt"
     fleet.monitors.append("a3")
     try:
         with fleet.watch() as watched:

@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.netns, pytest.mark.timeout(3600)]
 def backups(fleet: Fleet) -> Path:
     """Take a backup, encrypted to the key beside the inventory; return its directory."""
     fleet.play("backup")
-    return fleet.site.directory / "backups"
+    return fleet.site.directory / ".wgmap/backups"
 
 
 def test_a_backup_writes_one_private_file_for_each_server(fleet: Fleet, backups: Path) -> None:

@@ -33,7 +33,7 @@ UFW = "ufw allow ssh && ufw --force enable"
 FIREWALLS = dict.fromkeys(("ms1", "ms2", "gw1", "gw2", "mon", "cpe1"), UFW) | {
     "ms3": "systemctl start firewalld"
 }
-OPERATORS_FILES = ("ansible.cfg", "inventory.yml", "backup.key")
+OPERATORS_FILES = ("ansible.cfg", "inventory.yml", ".wgmap/backup.key")
 
 
 class Day(Fleet):
@@ -93,7 +93,7 @@ class Day(Fleet):
 
     def browse(self, url: str) -> str:
         """Fetch a page from the control host, trusting only api.crt."""
-        trust = "--noproxy", "*", "--cacert", self.checkout / "api.crt"
+        trust = "--noproxy", "*", "--cacert", self.checkout / ".wgmap/api.crt"
         return run("ip", "netns", "exec", self.site.bridge, "curl", "-sS", *trust, url)
 
     def connect_phone(self, printed: str) -> None:

@@ -25,7 +25,7 @@ def fleet(packages: Path) -> Iterator[Fleet]:
         fleet = Fleet(site, packages, ["ms1"], ["a1", "a2"])
         fleet.play("servers")
         patch.setenv("WGMAP_SERVER", f"https://{site.machines['ms1'].address}:8443")
-        patch.setenv("WGMAP_CA", str(site.directory / "api.crt"))
+        patch.setenv("WGMAP_CA", str(site.directory / ".wgmap/api.crt"))
         patch.setenv("WGMAP_TOKEN", fleet.on("ms1", "wgmap token create ansible --role operate"))
         sign(fleet, "trust", "init")
         fleet.variables = {

@@ -1,7 +1,7 @@
 ---
 # Backs up every map server, because each backup holds only its own server's keys. The backups go to
-# backups/ beside the inventory, or to -e backup_dir=DIR. They are encrypted like the servers' daily
-# ones, or to -e backup_encrypt_to=KEY (wg genkey | wg pubkey).
+# .wgmap/backups/ beside the inventory, or to -e backup_dir=DIR. They are encrypted like the servers'
+# daily ones, or to -e backup_encrypt_to=KEY (wg genkey | wg pubkey).
 - name: Set the common facts
   import_playbook: facts.yml
 

@@ -22,8 +22,9 @@
       ansible.builtin.debug:
         msg:
           - "Web UI: {{ deploy_urls | join(' ') or 'only on a server, with: sudo wgmap ui' }}"
-          - "Next: ssh {{ inventory_hostname }} sudo wgmap tenant add NAME"
+          - "Next: ssh {{ deploy_login }}{{ ansible_host | default(inventory_hostname) }} sudo wgmap tenant add NAME"
       vars:
+        deploy_login: "{{ ansible_user ~ '@' if ansible_user | default('') else '' }}"
         deploy_urls: "{{ groups.map_servers | wgmap.rollout.api_urls(hostvars) }}"
       run_once: true
       when: not ansible_check_mode

@@ -1,7 +1,7 @@
 ---
 # Sets the facts that the roles share, for playbooks that install nothing.
 - name: Set the common facts
-  hosts: all
+  hosts: all:!ungrouped  # Ansible takes a key in an inventory directory for a host, and would print it.
   gather_facts: false
   tags: [always]
   tasks:

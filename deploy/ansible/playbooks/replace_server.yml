@@ -28,6 +28,11 @@
         name: wgmap.rollout.map_server
         tasks_from: own_machine
 
+    - name: Check the key for the backups
+      ansible.builtin.include_role:
+        name: wgmap.rollout.map_server
+        tasks_from: backup_key
+
     - name: Remove the server from the cluster
       ansible.builtin.include_role:
         name: wgmap.rollout.map_server

@@ -1,5 +1,5 @@
 ---
-# After the loss of all map servers. It takes backups/ and backup.key beside the inventory, or
+# After the loss of all map servers. It takes backups/ and backup.key from .wgmap/, or
 # -e backup_dir=DIR and -e backup_key=FILE. From encrypted backups the servers get their old keys, and
 # agents come back by themselves. With -e backup_revoked=FILE (one [TENANT/]NAME a line) peers that
 # were revoked after the backup stay revoked. On etcd, map_server_etcd_prefix must be unused.
@@ -14,10 +14,10 @@
   tasks:
     - name: Locate the backups and their key
       ansible.builtin.set_fact:
-        restore_dir: "{{ backup_dir | default(inventory_dir ~ '/backups') | expanduser | realpath }}"
+        restore_dir: "{{ backup_dir | default(lookup('wgmap.rollout.operator_file', 'backups')) | expanduser | realpath }}"
         restore_key: "{{ restore_given_key and restore_given_key | expanduser | realpath }}"
       vars:
-        restore_default_key: "{{ inventory_dir }}/backup.key"
+        restore_default_key: "{{ lookup('wgmap.rollout.operator_file', 'backup.key') }}"
         restore_given_key: "{{ backup_key | default(restore_default_key if restore_default_key is file else '') }}"
 
     - name: Validate the backup directory
@@ -26,6 +26,20 @@
         fail_msg: "backup_dir: there is no backup in {{ restore_dir }}; say where on the control host they are"
         quiet: true
       run_once: true
+
+    - name: Validate the backups' key
+      ansible.builtin.assert:
+        that:
+          - restore_key == '' or restore_backup is file
+          - not restore_backup | wgmap.rollout.needs_another_key(restore_key and lookup('ansible.builtin.file', restore_key))
+        fail_msg: >-
+          {{ restore_backup ~ ' is missing' if restore_backup is not file
+             else restore_key ~ ' is not the key of ' ~ restore_backup if restore_key
+             else lookup('wgmap.rollout.operator_file', 'backup.key') ~ ' is missing, and the backups are encrypted' }};
+          copy the right file from your safe copy
+        quiet: true
+      vars:
+        restore_backup: "{{ restore_dir }}/{{ inventory_hostname }}.wgmap"
 
     - name: Look for state
       ansible.builtin.stat:

@@ -1,7 +1,7 @@
 ---
 # Validates the inventory without touching a host. Each error names its variable.
 - name: Validate the inventory
-  hosts: all
+  hosts: all:!ungrouped  # Ansible takes a key in an inventory directory for a host, and would print it.
   gather_facts: false
   any_errors_fatal: true
   tags: [always]

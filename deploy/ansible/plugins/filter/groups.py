@@ -93,7 +93,6 @@ def _refusal(group: dict[str, Any], row: dict[str, Any] | None) -> str:
         return ""
     if row["state"] == "revoked":
         return "was revoked; to enrol it anew, run wgmap peer delete"
-    # A control host that lacks the key file has just generated a different key.
     if row["devices"] and group["key"] != row["gateway_key"]:
         return (
             f"its {row['devices']} devices know the key {row['gateway_key']}, which is not that of"
@@ -158,6 +157,19 @@ def network_versions(prefixes: list[str]) -> list[int]:
     return sorted({network.version for network in networks if network.num_addresses > 1})
 
 
+def known_key(listed: str, owner: dict[str, Any]) -> str:
+    """Return the public key that the cluster has for a gateway, or an empty string.
+
+    ``listed`` is the output of ``wgmap --json group list`` or ``gateway list``. ``owner`` has the
+    gateway's ``name``, the key's ``field`` in that list, and for a group its ``tenant``.
+    """
+    wanted = owner.get("tenant"), str(owner["name"]).lower()
+    for row in json.loads(listed):
+        if (row.get("tenant"), row["name"].lower()) == wanted:
+            return row[owner["field"]] or ""
+    return ""
+
+
 def new_private_key(_input: Any) -> str:
     """Return a new WireGuard private key, as ``wg genkey`` prints it."""
     return base64.b64encode(os.urandom(KEY_BYTES)).decode() + "\n"
@@ -180,6 +192,7 @@ class FilterModule:
             "group_changes": group_changes,
             "offered_routes": offered_routes,
             "network_versions": network_versions,
+            "known_key": known_key,
             "new_private_key": new_private_key,
             "public_key": public_key,
         }

@@ -88,15 +88,22 @@ def members(hosts: Iterable[str], hostvars: HostVars, tenant: str, group: str) -
     ]
 
 
-def certificates(hosts: Iterable[str], hostvars: HostVars, former: str) -> str:
+def certificates(survey: Iterable[Mapping[str, Any]], hostvars: HostVars, former: list[str]) -> str:
     """Return the text of api.crt, with one certificate for each server, below its name.
 
-    A server that this run has not contacted keeps its certificate from ``former``, the old text.
+    ``survey`` has the results of the module ``machine``, from a loop over the servers. A server
+    that has not told its certificate keeps that of the last text in ``former`` that has one.
     """
-    known = dict(re.findall(rf"^# (\S+)\n({CERTIFICATE})", former, re.MULTILINE))
+    known = dict(re.findall(rf"^# (\S+)\n({CERTIFICATE})", "\n".join(former), re.MULTILINE))
+    servers = {result["item"]: result.get("server", {}) for result in survey}
     text = ""
-    for host, variables in _remaining(hosts, hostvars).items():
-        found = re.search(CERTIFICATE, variables.get("map_server_certificate", known.get(host, "")))
+    for host, variables in _remaining(servers, hostvars).items():
+        server = servers[host]
+        name = server.get("settings", {}).get("server", {}).get("name")
+        # An empty machine, or that of another server, must not get the gateways' tokens.
+        is_trusted = server.get("is_member") and name == str(variables.get("map_server_name", host))
+        told = server.get("certificate") if is_trusted else ""
+        found = re.search(CERTIFICATE, told or known.get(host, ""))
         if found:
             text += f"# {host}\n{found[0]}\n"
     return text

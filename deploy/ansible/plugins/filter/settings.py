@@ -105,7 +105,9 @@ def _lans(value: Any) -> str | None:
 
 def _key_file(value: Any) -> str | None:
     path = Path(str(value))
-    is_valid = path.is_absolute() and path.parent.is_dir() and not path.is_dir()
+    # The roles make the hidden directory of the operator's files.
+    directory = path.parent.parent if path.parent.name == ".wgmap" else path.parent
+    is_valid = path.is_absolute() and directory.is_dir() and not path.is_dir()
     return None if is_valid else f"{value} is not an absolute path of a file on the control host"
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import platform
+import re
 import shutil
 import tomllib
 from pathlib import Path
@@ -47,7 +48,9 @@ has_wireguard:
   type: bool
   returned: always
 server:
-  description: The map server's C(settings), whether it C(is_member) of a cluster, and C(free_mb).
+  description:
+    - The map server's C(settings), whether it C(is_member) of a cluster, the C(certificate) of its
+      API, and C(free_mb).
   type: dict
   returned: always
 agent:
@@ -92,6 +95,17 @@ def has_wireguard(module: AnsibleModule) -> bool:
     return Path("/sys/module/wireguard").exists()
 
 
+def api_certificate(settings: dict[str, Any]) -> str:
+    """Return the first certificate of the server's API as PEM, or an empty string."""
+    try:
+        text = (SETTINGS / settings["admin"]["certificate"]).read_text()
+    except (KeyError, OSError, ValueError):
+        return ""
+    # The file may hold the private key too.
+    found = re.search(r"-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----", text)
+    return found[0] if found else ""
+
+
 def describe_server(module: AnsibleModule) -> dict[str, Any]:
     """Return the map server's settings and state."""
     path = SETTINGS / "server.toml"
@@ -103,6 +117,7 @@ def describe_server(module: AnsibleModule) -> dict[str, Any]:
     return {
         "settings": settings,
         "is_member": (SERVER_STATE / "membership.json").exists(),
+        "certificate": api_certificate(settings),
         "free_mb": disk.free >> 20,
     }
 

@@ -43,8 +43,8 @@ agent_group: ""
 agent_group_prefixes: []
 # The member that has this address holds the prefixes. Without one, the first that registers does.
 agent_group_address: ""
-# The file with the gateway's private key, on the control host; a missing one is made. With it, the
-# group has devices.
+# The file with the gateway's private key, on the control host; it is made for a new gateway.
+# With it, the group has devices.
 agent_group_key_file: ""
 agent_group_port: 51824
 agent_group_exit: false

@@ -75,7 +75,7 @@ argument_specs:
       agent_group_key_file:
         type: str
         default: ""
-        description: The gateway's private key on the control host, which is made if it is missing; empty, the group has no devices.
+        description: The gateway's private key on the control host, which is made for a new gateway; empty, the group has no devices.
       agent_group_port:
         type: int
         default: 51824

@@ -25,6 +25,9 @@
   changed_when: false
   check_mode: false
 
+- name: Read what earlier deployments have set
+  ansible.builtin.import_tasks: recall.yml
+
 # A host may have used its invitation after the last deployment, and may fail in this one.
 - name: Record which hosts have joined
   ansible.builtin.import_tasks: record.yml

@@ -8,7 +8,7 @@
     mode: "0600"
   diff: false
   no_log: true
-  when: agent_has_devices
+  when: agent_has_devices and (agent_group_key_file is file or not ansible_check_mode)
 
 - name: Write the configuration
   wgmap.rollout.settings:

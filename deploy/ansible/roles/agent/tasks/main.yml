@@ -14,6 +14,10 @@
 
 - name: Provide the gateway key
   ansible.builtin.include_tasks: gateway_key.yml
+  vars:
+    # compare.yml refuses another key while the group has devices.
+    agent_key_owner:
+      {kind: group, tenant: "{{ agent_tenant }}", name: "{{ agent_group }}", field: gateway_key, can_change: true}
   when: agent_has_devices
 
 - name: Read the addresses of this session

@@ -5,9 +5,8 @@ agent_records: >-
 agent_path: "{{ agent_tenant }}/{{ agent_name }}"
 agent_must_join: >-
   {{ agent_path in agent_todo.invitations and agent_path not in agent_kept.suspended and not ansible_check_mode }}
-agent_deployed: >-
-  {{ lookup('ansible.builtin.file', inventory_dir ~ '/deployed.json') | from_json
-     if (inventory_dir ~ '/deployed.json') is file else {} }}
+agent_record_file: "{{ lookup('wgmap.rollout.operator_file', 'deployed.json') }}"
+agent_record_on_server: /etc/wgmap/deployed.json
 
 # The cluster as compare.yml has read it, merged with the inventory of the hosts that have not failed.
 agent_tenants: "{{ agent_listed.results[0].stdout | default('[]') }}"

@@ -29,7 +29,7 @@ map_server_relay_ports: [51820]
 map_server_metrics: "{{ '0.0.0.0:9342' if groups.monitoring | default([]) else '' }}"
 
 # The daily backups: their number, and a WireGuard public key to which they are encrypted. If that is
-# empty, it is the public half of backup.key beside the inventory.
+# empty, it is the public half of .wgmap/backup.key beside the inventory.
 map_server_backups_keep: 7
 map_server_backups_encrypt_to: ""
 

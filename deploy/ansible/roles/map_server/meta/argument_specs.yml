@@ -71,7 +71,7 @@ argument_specs:
       map_server_backups_encrypt_to:
         type: str
         default: ""
-        description: WireGuard public key to which they are encrypted; empty, that of C(backup.key) beside the inventory. Without either, they are readable.
+        description: WireGuard public key to which they are encrypted; empty, that of C(.wgmap/backup.key), or else that in use. Without any, they are readable.
       map_server_metrics:
         type: str
         description: The metrics listener, ADDRESS:PORT or the path of a socket; empty disables it.

@@ -3,13 +3,18 @@
   wgmap.rollout.machine:
   register: common_machine
 
+- name: Check the key for the backups
+  ansible.builtin.import_tasks: backup_key.yml
+  when: backup_encrypt_to is not defined
+
 - name: Back up
   vars:
     map_server_recipient: "{{ backup_encrypt_to | default(map_server_backup_public_key) }}"
     map_server_staged: /run/wgmap-backup/backup
     # Ansible resolves a relative path against the playbook, which is inside the collection.
-    map_server_target: >-
-      {{ backup_dir | default(inventory_dir ~ '/backups') | expanduser | realpath }}/{{ inventory_hostname }}.wgmap
+    map_server_directory: >-
+      {{ lookup('wgmap.rollout.operator_file', backup_dir | expanduser | realpath if backup_dir is defined else 'backups') }}
+    map_server_target: "{{ map_server_directory }}/{{ inventory_hostname }}.wgmap"
     map_server_incoming: "{{ map_server_target }}.new"
   block:
     # A missing key must not replace the only copy of the servers' keys.
@@ -29,6 +34,11 @@
           {{ '--encrypt-to=' ~ map_server_recipient | quote if map_server_recipient else '' }}
       changed_when: true
 
+    - name: Prepare the directory
+      ansible.builtin.import_tasks: ../../common/tasks/hide.yml
+      vars:
+        common_written_file: "{{ map_server_directory }}"
+
     - name: Create a private directory
       ansible.builtin.command:
         argv: [mkdir, -p, -m, "700", "{{ map_server_incoming }}"]
@@ -41,6 +51,7 @@
         src: "{{ map_server_staged }}"
         dest: "{{ map_server_incoming }}/backup"
         flat: true
+      no_log: true  # -vvv would print it, and a backup without encryption has secrets.
 
     # The move is atomic, so the previous backup stays until the new backup is complete.
     - name: Move the backup into place with private permissions

@@ -1,15 +1,8 @@
 ---
-# A second cluster would split the agents. So every server of the inventory is asked, also those
-# outside of --limit, and one that does not answer counts as a possible member. A run_once task ends
-# the play for all hosts if a host was unreachable, unless errors are ignored as well.
-- name: Look for the state of a cluster on every server
-  wgmap.rollout.machine:
-  loop: "{{ groups[map_server_group] }}"
-  delegate_to: "{{ item }}"
+# A second cluster would split the agents, so a server that does not answer counts as a possible member.
+- name: Ask every server
+  ansible.builtin.import_tasks: survey.yml
   run_once: true
-  register: map_server_survey
-  ignore_unreachable: true
-  ignore_errors: true
 
 - name: Found the cluster if no server is a member
   vars:
@@ -44,8 +37,16 @@
 
     - name: Forget what was deployed in a former cluster
       ansible.builtin.file:
-        path: "{{ inventory_dir }}/deployed.json"
+        path: "{{ lookup('wgmap.rollout.operator_file', 'deployed.json') }}"
         state: absent
       delegate_to: localhost
       become: false
+      when: inventory_hostname == map_server_founder and not map_server_restores | default(false)
+
+    # Another control host's copy of the record lacks this time, and so no longer counts.
+    - name: Begin the deployment record
+      ansible.builtin.copy:
+        dest: /etc/wgmap/deployed.json
+        content: "{{ {'cluster': {'founded': now(utc=true).isoformat()} } | to_nice_json }}\n"
+        mode: "0600"
       when: inventory_hostname == map_server_founder and not map_server_restores | default(false)

@@ -17,15 +17,8 @@
          if 'etcd' in common_machine.server.settings else '' }}
   when: common_machine.server.is_member and common_machine.server.settings | length > 0
 
-# `make ansible` in another clone generates another key, of which the operator has no safe copy.
-- name: Refuse another key for the backups
-  ansible.builtin.fail:
-    msg: >-
-      map_server_backups_encrypt_to: {{ inventory_hostname }} encrypts its backups to another key than
-      {{ map_server_backup_key_file }}. Put the right file there, or change the key with -e common_overwrite=true
-  when:
-    - map_server_backups_encrypt_to == '' and not common_overwrite | bool
-    - common_machine.server.settings.backup.encrypt_to | default('') not in ['', map_server_backup_public_key]
+- name: Check the key for the backups
+  ansible.builtin.import_tasks: backup_key.yml
 
 # The metrics have no authentication, and name every tenant.
 - name: Keep the default of the metrics from exposing them

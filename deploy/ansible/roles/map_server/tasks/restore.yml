@@ -17,6 +17,7 @@
         owner: root
         group: root
         mode: "0600"
+      diff: false
 
     - name: Copy its decryption key
       ansible.builtin.copy:

@@ -1,8 +1,9 @@
 ---
-- name: Remove the credentials for etcd
+- name: Remove the credentials for etcd, and the deployment record
   ansible.builtin.file:
-    path: "{{ map_server_etcd_dir }}"
+    path: "{{ item }}"
     state: absent
+  loop: ["{{ map_server_etcd_dir }}", /etc/wgmap/deployed.json]
 
 - name: Uninstall the server
   ansible.builtin.include_role:

@@ -44,6 +44,7 @@
         group: wgmap-server
         mode: "0600"
       loop: [mesh.key, control.key]
+      diff: false
       check_mode: "{{ map_server_has_state | default(false) }}"
       register: map_server_unsealed
 

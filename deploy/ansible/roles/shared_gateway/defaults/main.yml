@@ -3,13 +3,14 @@
 # pair have the same values, except for the seat.
 shared_gateway_name: edge
 
-# The pair's private key, on the control host. A missing file is made.
-shared_gateway_key_file: "{{ inventory_dir }}/{{ shared_gateway_name }}.key"
+# The pair's private key, on the control host. It is made for a new gateway.
+shared_gateway_key_file: "{{ lookup('wgmap.rollout.operator_file', shared_gateway_name ~ '.key') }}"
 
 # The URLs of the map servers' API. If empty, those of the inventory's servers.
 shared_gateway_servers: []
 # The file with the certificates of that API, on the control host. If empty, the system's.
-shared_gateway_ca_file: "{{ inventory_dir }}/api.crt"
+# With the default, the servers themselves are asked.
+shared_gateway_ca_file: "{{ lookup('wgmap.rollout.operator_file', 'api.crt') }}"
 
 # The interface on which keepalived runs VRRP. If empty, other software must move the address.
 shared_gateway_interface: ""

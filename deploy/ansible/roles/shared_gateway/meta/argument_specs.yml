@@ -17,14 +17,14 @@ argument_specs:
         description: The floating IPv4 address, to which devices connect.
       shared_gateway_key_file:
         type: str
-        description: The pair's private key, on the control host. A missing file is made.
+        description: The pair's private key, on the control host, by default C(.wgmap/NAME.key). It is made for a new gateway.
       shared_gateway_servers:
         type: list
         elements: str
         description: The URLs of the map servers' API; empty, those of the inventory's servers.
       shared_gateway_ca_file:
         type: str
-        description: The certificates of that API, on the control host; empty, those of the system.
+        description: The certificates of that API, on the control host; empty, those of the system. By default the servers are asked.
       shared_gateway_interface:
         type: str
         default: ""

@@ -1,10 +1,8 @@
 ---
-- name: Find a map server that answers
+- name: Read what earlier deployments have set
   ansible.builtin.include_role:
     name: wgmap.rollout.agent
-    tasks_from: servers
-  vars:
-    agent_map_server_group: "{{ shared_gateway_map_server_group }}"
+    tasks_from: recall
 
 - name: Name the seat in deployed.json
   ansible.builtin.set_fact:
@@ -36,7 +34,7 @@
       # The machine's own report is not trusted: an attacker could delete the file.
       when:
         - shared_gateway_seat_tokens == [] and not common_overwrite | bool
-        - shared_gateway_has_token or shared_gateway_subject in shared_gateway_deployed
+        - shared_gateway_has_token or shared_gateway_subject in agent_deployed
 
     # The servers refuse another address or key for an existing gateway, and accept the same again.
     - name: Add the gateway

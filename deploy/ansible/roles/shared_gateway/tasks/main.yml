@@ -11,14 +11,23 @@
       the inventory, or let it serve again with -e common_overwrite=true
   when: "'tenants.disabled' in common_machine.files and not common_overwrite | bool"
 
-- name: Validate that the machine can verify the servers
-  ansible.builtin.assert:
-    that: lookup('ansible.builtin.file', shared_gateway_ca_file) | wgmap.rollout.are_self_signed
-    fail_msg: >-
-      shared_gateway_ca_file: a server has a certificate that a CA has issued. Name a file with that CA, or
-      give an empty string for the system's CAs.
-    quiet: true
-  when: shared_gateway_ca_file == inventory_dir ~ '/api.crt' and shared_gateway_ca_file is file
+- name: Provide the gateway key
+  ansible.builtin.include_role:
+    name: wgmap.rollout.agent
+    tasks_from: gateway_key
+  vars:
+    agent_map_server_group: "{{ shared_gateway_map_server_group }}"
+    agent_group_key_file: "{{ shared_gateway_key_file }}"
+    agent_key_owner: {kind: gateway, name: "{{ shared_gateway_name }}", field: key, can_change: false}
+
+- name: Collect the servers' certificates
+  ansible.builtin.include_tasks: certificates.yml
+  when: shared_gateway_asks_servers
+
+- name: Read the operator's own certificates
+  ansible.builtin.set_fact:
+    shared_gateway_certificates: "{{ lookup('ansible.builtin.file', shared_gateway_ca_file | expanduser) }}"
+  when: shared_gateway_ca_file != '' and not shared_gateway_asks_servers
 
 - name: Install the package
   ansible.builtin.include_role:
@@ -36,12 +45,12 @@
 
 - name: Copy the API's certificates
   ansible.builtin.copy:
-    content: "{{ lookup('ansible.builtin.file', shared_gateway_ca_file | expanduser, lstrip=true) }}\n"
+    content: "{{ shared_gateway_certificates | trim }}\n"
     dest: /etc/wgmap/tenants.crt
     owner: root
     group: root
     mode: "0600"
-  when: shared_gateway_ca_file != '' and (shared_gateway_ca_file is file or not ansible_check_mode)
+  when: shared_gateway_ca_file != ''
 
 - name: Open the firewall
   wgmap.rollout.firewall:
@@ -51,13 +60,6 @@
       - protocol: vrrp
         sources: "{{ shared_gateway_other_machines | wgmap.rollout.addresses(hostvars) }}"
   when: common_firewall | bool
-
-- name: Provide the gateway key
-  ansible.builtin.include_role:
-    name: wgmap.rollout.agent
-    tasks_from: gateway_key
-  vars:
-    agent_group_key_file: "{{ shared_gateway_key_file }}"
 
 - name: Add the gateway, and this machine's token
   ansible.builtin.include_tasks: enrol.yml

@@ -1,9 +1,7 @@
 ---
 shared_gateway_token: "{{ shared_gateway_name }}-{{ shared_gateway_seat }}"
 shared_gateway_enroller: "{{ agent_answers[0].item }}"
-shared_gateway_deployed: >-
-  {{ lookup('ansible.builtin.file', inventory_dir ~ '/deployed.json') | from_json
-     if (inventory_dir ~ '/deployed.json') is file else {} }}
+shared_gateway_asks_servers: "{{ shared_gateway_ca_file == lookup('wgmap.rollout.operator_file', 'api.crt') }}"
 shared_gateway_other_machines: >-
   {{ groups.shared_gateways | difference([inventory_hostname]) | sort | map('extract', hostvars)
      | selectattr('shared_gateway_address', 'equalto', shared_gateway_address) | map(attribute='inventory_hostname') }}

@@ -1,0 +1,107 @@
+"""Filters for the deployment record, of which each map server and each control host has a copy.
+
+The record maps a subject, such as ``peer acme/cpe1``, to the values that a deployment has set for
+it (see ``deployed.py``). Any copy may be stale: a server was off, or a colleague has deployed. So
+each subject has a ``serial`` that rises when it changes, and the highest serial wins. The subject
+``cluster`` has the time of the founding, so that a control host's copy from a former cluster is
+recognised.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import re
+from typing import Any
+
+DOCUMENTATION = """
+name: newest_record
+short_description: Merge the copies of the deployment record
+description:
+  - Takes each subject from the copy in which it was changed last.
+positional: answers, signed_tenants
+options:
+  _input:
+    description: The control host's copy, which may be empty.
+    type: dict
+    required: true
+  answers:
+    description: The results of C(slurp) on the map servers, including those that have failed.
+    type: list
+    elements: dict
+    required: true
+  signed_tenants:
+    description: The tenants for which the control host's copy overrules those of the servers.
+    type: list
+    elements: str
+    required: true
+"""
+
+EXAMPLES = """
+deployed: "{{ own | wgmap.rollout.newest_record(copies.results, []) }}"
+"""
+
+RETURN = """
+_value:
+  description: The values by subject.
+  type: dict
+"""
+
+TENANT_OF_SUBJECT = re.compile(r"(?:peer|group|tenant|the policy of tenant) ([^/]+)")
+
+Record = dict[str, dict[str, Any]]
+
+
+def newest_record(own: Record, answers: list[dict[str, Any]], signed_tenants: list[str]) -> Record:
+    """Return the newest values of each subject, from the control host's copy and the servers'."""
+    copies = [copy for copy in map(_decode, answers) if copy]
+    # Restored servers, and those of 0.3, have no copy that could tell which cluster this is.
+    # The control host wins a tie, because the roles of 0.3 change its copy and raise no serial.
+    if not copies or _founded(own) in map(_founded, copies):
+        copies.append(own)
+    newest: Record = {}
+    for copy in copies:
+        for subject, values in copy.items():
+            if _serial(values) >= _serial(newest.get(subject, {})):
+                newest[subject] = values
+    # With a forged record, a server could get a deleted host or a removed tag signed again.
+    for subject, values in own.items():
+        tenant = TENANT_OF_SUBJECT.match(subject)
+        if tenant and tenant[1] in signed_tenants:
+            newest[subject] = values
+    return newest
+
+
+def updated_record(record: Record, changes: Record) -> Record:
+    """Return the record with these values by subject, and a higher serial where they are new."""
+    updated = dict(record)
+    for subject, values in changes.items():
+        former = record.get(subject, {})
+        if former | values != former:
+            updated[subject] = former | values | {"serial": _serial(former) + 1}
+    return updated
+
+
+def _decode(answer: dict[str, Any]) -> Record:
+    """Return a server's copy, which is empty if it is missing or damaged."""
+    try:
+        copy = json.loads(base64.b64decode(answer["content"]))
+        return {subject: dict(values) for subject, values in copy.items()}
+    except (AttributeError, KeyError, TypeError, ValueError):
+        return {}
+
+
+def _founded(record: Record) -> str:
+    return str(record.get("cluster", {}).get("founded", ""))
+
+
+def _serial(values: dict[str, Any]) -> int:
+    return int(values.get("serial", 0))
+
+
+class FilterModule:
+    """The entry point through which Ansible finds the filters."""
+
+    def filters(self) -> dict[str, Any]:
+        """Return the filters by name."""
+        return {"newest_record": newest_record, "updated_record": updated_record}
