@@ -112,7 +112,8 @@ esac
     played = control.play(inventory, "agents")
     assert "liar did not join" in played.output
     assert played.code == 2, played.output
-    assert json.loads((directory / ".wgmap/deployed.json").read_text())["peer default/liar"]["has_joined"]
+    deployed = json.loads((directory / ".wgmap/deployed.json").read_text())
+    assert deployed["peer default/liar"]["has_joined"]
 
 
 def test_a_refused_change_and_a_failed_restart_stop_no_other_tenant(control: ControlHost) -> None:

@@ -181,11 +181,13 @@ def test_a_new_server_gets_the_clusters_backup_key_and_no_other(
     inventory = {"all": COMMON, "map_servers": {"hosts": hosts}}
     played = control.play_tasks(inventory, "all", tasks, "--limit=ms3")
     assert (f"another key than {tmp_path}/backup.key" in played.output) == has_other_key
-    assert (str(KEY.public) in played.output) != has_other_key, played.output
+    is_inherited = f'"map_server_backup_public_key": "{KEY.public}"' in played.output
+    assert is_inherited != has_other_key, played.output
 
 
 @pytest.mark.parametrize(
-    ("key", "message"), [("", "backup.key is missing"), (KEY.encode(), "is not the key of")],
+    ("key", "message"),
+    [("", "backup.key is missing"), (KEY.encode(), "is not the key of")],
     ids=["missing", "wrong"],
 )
 def test_a_restore_without_the_right_key_contacts_no_server(
