@@ -87,9 +87,8 @@ def test_only_a_member_on_its_own_machine_replaces_its_former_certificate() -> N
         surveyed("mistyped", pem("new"), name="asked"),
         surveyed("removed", pem("new")),
     ]
-    hostvars = {host: {} for host in ("asked", "off", "empty", "mistyped")} | {
-        "removed": {"map_server_is_removed": True}
-    }
+    hosts = "asked", "off", "empty", "mistyped", "removed"
+    hostvars = {host: {"map_server_is_removed": host == "removed"} for host in hosts}
     former = "".join(f"# {host}\n{pem(host)}" for host in ("asked", "off", "removed", "gone"))
     found = INVENTORY.certificates(survey, hostvars, [f"# off\n{pem('stale')}", former.rstrip()])
     assert found == f"# asked\n{pem('new')}# off\n{pem('off')}"

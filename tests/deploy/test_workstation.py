@@ -80,10 +80,10 @@ def test_no_key_of_release_0_3_is_printed_with_an_inventory_directory(
     prod.mkdir()
     (prod / "inventory.yml").write_text(json.dumps(gateway_inventory(tmp_path)))
     (prod / "edge.key").write_text(KEY.encode())
-    for playbook in ("facts", "validate"):
-        played = control.run("ansible-playbook", "-i", "prod", f"wgmap.rollout.{playbook}", "-v")
-        assert played.code == 0, played.output
-        assert KEY.encode().rstrip("=") not in played.output
+    playbooks = "wgmap.rollout.facts", "wgmap.rollout.validate"
+    played = control.run("ansible-playbook", "-i", "prod", *playbooks, "-v")
+    assert played.code == 0, played.output
+    assert KEY.encode().rstrip("=") not in played.output
     assert "Ansible parses" in played.output
 
 

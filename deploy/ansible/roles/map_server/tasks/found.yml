@@ -47,6 +47,6 @@
     - name: Begin the deployment record
       ansible.builtin.copy:
         dest: /etc/wgmap/deployed.json
-        content: "{{ {'cluster': {'founded': now(utc=true).isoformat()} } | to_nice_json }}\n"
+        content: "{{ {'cluster': {'founded': now(utc=true).isoformat()}} | to_nice_json }}\n"
         mode: "0600"
       when: inventory_hostname == map_server_founder and not map_server_restores | default(false)
