@@ -80,7 +80,7 @@ def test_no_key_of_release_0_3_is_printed_with_an_inventory_directory(
     prod.mkdir()
     (prod / "inventory.yml").write_text(json.dumps(gateway_inventory(tmp_path)))
     (prod / "edge.key").write_text(KEY.encode())
-    playbooks = "wgmap.rollout.facts", "wgmap.rollout.validate"
+    playbooks = "wgmap.rollout.validate", "wgmap.rollout.facts"
     played = control.run("ansible-playbook", "-i", "prod", *playbooks, "-v")
     assert played.code == 0, played.output
     assert KEY.encode().rstrip("=") not in played.output
