@@ -81,7 +81,7 @@ backup_key=.wgmap/backup.key
 
 cat <<END
 
-The packages for $suites are in dist. Keep a safe copy of $backup_key: no backup can be restored without it.
+The packages are in dist. Keep a safe copy of $backup_key: no backup can be restored without it.
 If a colleague has deployed the cluster, replace that file with theirs.
 Next, as docs/deploy/first-day.md explains:
 
