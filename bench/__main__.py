@@ -36,6 +36,7 @@ NAMES = (
     "growth",
     "fleet_pages",
     "engines",
+    "validation",
 )
 ALL = "all"
 MISSED = 3  # the exit code of a measurement that has missed a target

@@ -244,6 +244,12 @@ def _fleet_pages() -> str:
     return results.table(("query", *sizes, "ratio"), rows)
 
 
+def _validation() -> str:
+    results = _Results("validation", "routers/")
+    rows = ((case, f"{results.median(case, 'CPU time'):.1f} s") for case in results.cases)
+    return results.table(("routers", "CPU time"), rows)
+
+
 def _policy() -> str:
     results = _Results("policy")
     comparisons = (
@@ -638,6 +644,7 @@ SECTIONS: dict[str, Callable[[], str]] = {
     "growth": _growth,
     "host-load": _host_load,
     "fleet-pages": _fleet_pages,
+    "validation": _validation,
     "engines": _engines,
     "policy": _policy,
     "policy-packets": _policy_packets,

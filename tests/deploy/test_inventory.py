@@ -3,6 +3,8 @@
 The hosts of these inventories are unreachable, so a playbook that contacted one would report it.
 """
 
+import json
+import re
 from typing import Any
 
 import pytest
@@ -75,10 +77,7 @@ def wrong(path: str, value: Any) -> Any:
 def test_an_invalid_variable_stops_the_playbook_and_is_named_in_the_error(
     control: ControlHost, path: str, value: Any
 ) -> None:
-    """Run the playbook for one host only, because Ansible's run time grows with their number.
-
-    One case stands for each source of errors. test_plugins.py has the checks of all single values.
-    """
+    """One case stands for each source of errors. test_plugins.py checks all single values."""
     group, host, name = path.split(".")
     limit = "ms1" if group == "all" else host
     stops(control, changed(path, value), name, "deploy", "--limit", limit)
@@ -95,6 +94,96 @@ def test_one_invalid_host_stops_the_playbook_for_all_hosts(
     control: ControlHost, path: str, value: Any
 ) -> None:
     stops(control, changed(path, value), path.rpartition(".")[2])
+
+
+def test_one_run_names_the_host_and_the_variable_of_each_error(control: ControlHost) -> None:
+    inventory = good()
+    groups = inventory["all"]["children"]
+    key_file = str(control.directory / "gateway.key")
+    member = {
+        "agent_group": "lan",
+        "agent_group_prefixes": ["10.66.128.0/24"],
+        "agent_group_address": "192.0.2.100",
+    }
+    groups["map_servers"]["hosts"]["ms2"] = {"map_server_group": "others"}
+    groups["agents"]["hosts"] |= {
+        "ms1": member | {"agent_group_key_file": key_file},
+        "a3": {"agent_tun_mtu": "large"},
+        "a4": {"agent_tenant": "{{ customer }}"},
+        "a5": {"agent_prefixes": "10.66.5.1/32"},
+        "gw4": {},
+    }
+    groups["shared_gateways"] = {
+        "vars": {"shared_gateway_address": "192.0.2.100"},
+        "hosts": {
+            "gw1": {"shared_gateway_seat": 1},
+            "gw2": {"shared_gateway_seat": "1"},
+            "gw3": {},
+            "gw4": {"shared_gateway_seat": 2},
+        },
+    }
+    played = control.play(inventory, "validate")
+    assert played.code == 2, played.output
+    for error in (
+        "ms1: agent_group_key_file: ms1 is a map server",
+        "ms2: map_server_group: the host is not in the group others",
+        "a3: argument 'agent_tun_mtu'",
+        "a4: agent_tenant: ",
+        "a5: agent_prefixes: 10.66.5.1/32 is not a list",
+        "gw1, gw2: shared_gateway_seat: another machine of the pair has it too",
+        "gw3: missing required arguments: shared_gateway_seat",
+        "gw4: it serves tenants",
+    ):
+        assert error in played.output
+
+
+def test_the_number_of_tasks_does_not_grow_with_the_routers(control: ControlHost) -> None:
+    counts = []
+    for routers in (1, 4):
+        inventory = good()
+        agents = {f"a{n}": {"agent_tenant": f"customer{n}"} for n in range(routers)}
+        inventory["all"]["children"]["agents"]["hosts"] = agents
+        played = control.play(inventory, "validate")
+        assert played.code == 0, played.output
+        counts.append(sum(map(int, re.findall(r"\b(?:ok|skipped)=(\d+)", played.output))))
+    assert counts[0] == counts[1] > 0
+
+
+def test_each_host_gets_its_own_facts_from_every_source_of_variables(control: ControlHost) -> None:
+    (control.directory / "password").write_text("secret")
+    vault = "--vault-password-file=password"
+    encrypt = "encrypt_string", vault, "--output=vaulted", "10.77.0.0/16"
+    assert control.run("ansible-vault", *encrypt).code == 0
+    vaulted = (control.directory / "vaulted").read_text()
+    inventory = good()
+    inventory["all"]["children"]["monitoring"] = {"hosts": {"mon": {"ansible_host": "192.0.2.20"}}}
+    shown = "{{ [common_overlay, common_firewall, common_overwrite, common_version] | join(' ') }}"
+    show = {"ansible.builtin.debug": {"msg": f"{shown} {{{{ common_metrics_sources }}}}"}}
+    book = [
+        {"import_playbook": "wgmap.rollout.validate", "vars": {"common_version": 1.5}},
+        {"import_playbook": "wgmap.rollout.validate"},
+        {"hosts": "agents", "gather_facts": False, "tasks": [show]},
+    ]
+    files = {
+        "inventory.yml": json.dumps(inventory),
+        "book.yml": json.dumps(book),
+        "group_vars/agents.yml": "common_firewall: \"{{ inventory_hostname == 'a1' }}\"",
+        "host_vars/a2.yml": f"agent_prefixes: [10.77.0.1/32]\ncommon_overlay:\n- {vaulted}",
+    }
+    for name, text in files.items():
+        (control.directory / name).parent.mkdir(exist_ok=True)
+        (control.directory / name).write_text(text)
+    played = control.run("ansible-playbook", "book.yml", vault, "-e", "common_overwrite=yes")
+    assert played.code == 0, played.output
+    assert "['10.66.0.0/16'] True True 1.5 ['192.0.2.20']" in played.output
+    assert "['10.77.0.0/16'] False True 1.5 ['192.0.2.20']" in played.output
+
+
+def test_without_validation_a_mistake_at_one_host_stops_no_other(control: ControlHost) -> None:
+    played = control.play(changed("agents.a2.common_overlay", "{{ missing }}"), "facts")
+    assert played.code == 0, played.output
+    assert "a2: common_overlay: " in played.output
+    assert "(item=a1)" in played.output
 
 
 def changed(path: str, value: Any) -> dict[str, Any]:

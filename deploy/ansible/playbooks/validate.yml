@@ -1,14 +1,14 @@
 ---
-# Validates the inventory without touching a host. Each error names its variable.
+# Validates the inventory without touching a host. Each error names its host and its variable.
 - name: Validate the inventory
   hosts: all
   gather_facts: false
   any_errors_fatal: true
   tags: [always]
   tasks:
-    # One playbook may import several that begin with this one.
-    - name: Validate the variables, once in a run
-      ansible.builtin.include_tasks: tasks/validate.yml
-      when:
-        - common_metrics_sources is not defined
-        - group_names | intersect(['map_servers', 'agents', 'shared_gateways']) != []
+    - name: Validate the variables, and set the common facts
+      ansible.builtin.import_role:
+        name: wgmap.rollout.common
+        tasks_from: facts
+      vars:
+        common_validates: true

@@ -79,7 +79,6 @@
   when: agent_kept.kept | length > 0
 
 - name: Check the control host of the signed tenants
-  ansible.builtin.include_tasks: signer.yml
-  loop: "{{ agent_todo.trust_dirs.values() | list }}"
-  loop_control:
-    loop_var: agent_checked_dir
+  ansible.builtin.import_tasks: signer.yml
+  vars:
+    agent_checked_dirs: "{{ agent_todo.trust_dirs.values() | list }}"

@@ -12,10 +12,11 @@
 - name: Change the cluster
   ansible.builtin.import_tasks: enrol.yml
 
-- name: Report a host that cannot join while it is suspended
+- name: Report the hosts that cannot join while they are suspended
   ansible.builtin.debug:
-    msg: "{{ agent_path }} is suspended, and joins at the first deployment after it was resumed"
-  when: agent_path in agent_kept.suspended
+    msg: "{{ item }} is suspended, and joins at the first deployment after it was resumed"
+  loop: "{{ agent_kept.suspended }}"
+  run_once: true
 
 - name: Bring up the other hosts
   vars:

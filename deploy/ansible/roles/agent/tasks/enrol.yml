@@ -50,12 +50,18 @@
 - name: Put the policies in force
   ansible.builtin.import_tasks: policy.yml
 
+# Otherwise each host would read the results of all tenants.
+- name: Collect the changes that have failed
+  ansible.builtin.set_fact:
+    agent_refused_tenants: "{{ agent_refusals }}"
+  run_once: true
+
 - name: Stop the hosts of a tenant in which a change has failed
   ansible.builtin.fail:
     msg: >-
-      tenant {{ agent_tenant }}: {{ agent_refusals[agent_tenant] }}; the tenant's later changes and
+      tenant {{ agent_tenant }}: {{ agent_refused_tenants[agent_tenant] }}; the tenant's later changes and
       invitations were left out, so remove the cause and deploy again
-  when: agent_tenant in agent_refusals
+  when: agent_tenant in agent_refused_tenants
 
 # The hosts that have been stopped are no longer in agent_merged, so their records stay as they are.
 - name: Record what this deployment has set

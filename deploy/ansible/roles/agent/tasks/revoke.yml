@@ -21,7 +21,7 @@
 - name: Revoke the peer
   vars:
     agent_changed_tenant: "{{ agent_revoked_tenant }}"
-    agent_checked_dir: "{{ agent_todo.trust_dirs[agent_revoked_tenant] }}"
+    agent_checked_dirs: ["{{ agent_todo.trust_dirs[agent_revoked_tenant] }}"]
   block:
     # The ledger must record the revocation even if a server does not answer.
     - name: Check the control host, or find a server that answers

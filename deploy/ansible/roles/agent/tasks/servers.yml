@@ -18,6 +18,7 @@
   ansible.builtin.set_fact:
     agent_answers: >-
       {{ agent_asked.results | selectattr('rc', 'defined') | selectattr('rc', 'equalto', 0) }}
+  run_once: true
 
 - name: Fail if no map server answers
   ansible.builtin.assert:

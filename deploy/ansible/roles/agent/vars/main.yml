@@ -84,8 +84,10 @@ agent_in_file: "{{ agent_file.settings }}"
 agent_is_gateway: "{{ agent_in_file.gateway.key_file is defined }}"
 agent_forwards: >-
   {{ agent_is_gateway or agent_in_file.agent.keys() | intersect(['routes', 'managed_routes', 'offer_exit']) != [] }}
+# This reads the variables of all agents, and Jinja evaluates it even in a branch that is not taken.
 agent_other_members: >-
-  {{ groups.agents | difference([inventory_hostname]) | sort | wgmap.rollout.members(hostvars, agent_tenant, agent_group) }}
+  {{ (groups.agents if agent_has_vrrp else []) | difference([inventory_hostname]) | sort
+     | wgmap.rollout.members(hostvars, agent_tenant, agent_group) }}
 agent_metrics_port: "{{ agent_in_file.metrics.listen | default('') | wgmap.rollout.listen_port }}"
 agent_firewall_rules: >-
   {{ [{'protocol': 'udp', 'port': agent_in_file.data.port}, {'interface': 'wgm-agent'}, {'interface': 'wgm-data'}]

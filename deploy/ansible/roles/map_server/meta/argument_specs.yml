@@ -1,5 +1,6 @@
 ---
 argument_specs:
+  # The action `inventory` checks these for all hosts at once. Under `main`, each host would need a task.
   validate:
     short_description: A map server, installed and configured, not yet started.
     options:
