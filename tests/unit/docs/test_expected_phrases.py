@@ -32,6 +32,7 @@ UNLISTED = (
     *map(os.strerror, errno.errorcode),
     "Overall exposure level for",  # systemd-analyze
     "No appropriate name servers",  # resolvectl
+    "missing required arguments",  # Ansible
     "changed this peer",
 )
 ADVICE = "expect what the product prints now; if the phrase is right, add it to UNLISTED"
