@@ -20,6 +20,7 @@
   become: true
   gather_facts: false
   any_errors_fatal: true
+  max_fail_percentage: 0
   roles:
     - role: wgmap.rollout.map_server
   tasks:

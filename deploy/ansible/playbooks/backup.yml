@@ -6,11 +6,19 @@
   import_playbook: facts.yml
 
 - name: Back up
-  hosts: map_servers
+  hosts: all
   become: true
   gather_facts: false
   tasks:
-    - name: Fetch a backup
-      ansible.builtin.import_role:
-        name: wgmap.rollout.map_server
-        tasks_from: backup
+    - name: Select the map servers
+      ansible.builtin.meta: end_host
+      when: "'map_servers' not in group_names"
+      tags: [always]
+
+    - name: Work on the map servers
+      when: "'map_servers' in group_names"
+      block:
+        - name: Fetch a backup
+          ansible.builtin.import_role:
+            name: wgmap.rollout.map_server
+            tasks_from: backup

@@ -20,6 +20,7 @@
   become: true
   gather_facts: false
   any_errors_fatal: true
+  max_fail_percentage: 0
   tasks:
     - name: Remove the server from the cluster
       ansible.builtin.include_role:
@@ -32,22 +33,35 @@
         map_server_is_removed: true
 
 - name: Uninstall the server
-  hosts: "{{ server | default('unnamed') }}"
+  hosts: all
   become: true
   gather_facts: false
-  ignore_unreachable: true
+  ignore_unreachable: true  # A lost machine is the usual reason for a removal.
   tasks:
-    - name: Check the machine
-      ansible.builtin.include_role:
-        name: wgmap.rollout.map_server
-        tasks_from: own_machine
+    - name: Select the removed server
+      ansible.builtin.meta: end_host
+      when: inventory_hostname not in [server | default('')]
+      tags: [always]
 
-    - name: Uninstall the server with its state
-      ansible.builtin.include_role:
-        name: wgmap.rollout.map_server
-        tasks_from: uninstall
-      # A machine that only now becomes reachable was not checked.
-      when: common_machine is reachable
+    - name: Work on the removed server
+      when: inventory_hostname in [server | default('')]
+      block:
+        - name: Check the machine
+          ansible.builtin.include_role:
+            name: wgmap.rollout.map_server
+            tasks_from: own_machine
+
+        - name: Uninstall the server with its state
+          ansible.builtin.include_role:
+            name: wgmap.rollout.map_server
+            tasks_from: uninstall
+          # A machine that only now becomes reachable was not checked.
+          when: common_machine is reachable
+
+        - name: Report a machine that was not reached
+          ansible.builtin.debug:
+            msg: "{{ inventory_hostname }} has left the cluster, but was not reached: its package and keys are still there"
+          when: common_machine is unreachable
 
 - name: Tell the servers' clients
   import_playbook: clients.yml

@@ -22,6 +22,7 @@
   become: true
   gather_facts: false
   any_errors_fatal: true
+  max_fail_percentage: 0
   tasks:
     - name: Check the machine
       ansible.builtin.include_role:

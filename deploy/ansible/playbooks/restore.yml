@@ -11,6 +11,7 @@
   become: true
   gather_facts: false
   any_errors_fatal: true
+  max_fail_percentage: 0
   tasks:
     - name: Locate the backups and their key
       ansible.builtin.set_fact:
@@ -60,6 +61,7 @@
   become: true
   gather_facts: false
   any_errors_fatal: true
+  max_fail_percentage: 0
   roles:
     - role: wgmap.rollout.map_server
   tasks:
@@ -91,6 +93,7 @@
   become: true
   gather_facts: false
   any_errors_fatal: true
+  max_fail_percentage: 0
   tasks:
     # The file of a server that was down during the last backups is older than the others.
     - name: Find the backups

@@ -8,6 +8,8 @@
   hosts: map_servers
   become: true
   gather_facts: false
+  any_errors_fatal: true
+  max_fail_percentage: 0
   tasks:
     - name: Validate the peer's name
       ansible.builtin.assert:

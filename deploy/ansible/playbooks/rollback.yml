@@ -9,6 +9,7 @@
   become: true
   gather_facts: false
   any_errors_fatal: true
+  max_fail_percentage: 0
   tags: [servers]
   tasks:
     - name: Roll back this host if it is not serving

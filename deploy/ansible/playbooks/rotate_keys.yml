@@ -4,13 +4,22 @@
   import_playbook: facts.yml
 
 - name: Rotate the data keys
-  hosts: agents
+  hosts: all
   become: true
   gather_facts: false
-  serial: "{{ agent_batch | default('20%') }}"
-  max_fail_percentage: 0
   tasks:
-    - name: Rotate the data key
-      ansible.builtin.command:
-        argv: [wgmap-agent, rotate-key]
-      changed_when: true
+    - name: Select the agents
+      ansible.builtin.meta: end_host
+      when: "'agents' not in group_names"
+      tags: [always]
+
+    - name: Work on the agents
+      when: "'agents' in group_names"
+      block:
+        - name: Rotate in batches
+          ansible.builtin.include_role:
+            name: wgmap.rollout.agent
+            tasks_from: rotate_key
+          loop: ["{{ inventory_hostname | wgmap.rollout.batch_number(ansible_play_hosts, agent_batch | default('20%')) }}"]
+          loop_control:
+            loop_var: agent_batch_number

@@ -4,24 +4,34 @@
   import_playbook: validate.yml
 
 - name: Install the map servers, and start the members of the cluster
-  hosts: map_servers
+  hosts: all
   become: true
   gather_facts: false
   tags: [servers]
-  roles:
-    - role: wgmap.rollout.map_server
   tasks:
-    - name: Found a cluster if there is none
-      ansible.builtin.include_role:
-        name: wgmap.rollout.map_server
-        tasks_from: found
-      when: ansible_play_hosts | map('extract', hostvars) | selectattr('map_server_is_member') | list == []
+    - name: Select the map servers
+      ansible.builtin.meta: end_host
+      when: "'map_servers' not in group_names"
+      tags: [always]
 
-    - name: Start and wait for the cluster
-      ansible.builtin.include_role:
-        name: wgmap.rollout.map_server
-        tasks_from: start
-      when: map_server_is_member and not ansible_check_mode
+    - name: Work on the map servers
+      when: "'map_servers' in group_names"
+      block:
+        - name: Install and configure
+          ansible.builtin.import_role:
+            name: wgmap.rollout.map_server
+
+        - name: Found a cluster if there is none
+          ansible.builtin.include_role:
+            name: wgmap.rollout.map_server
+            tasks_from: found
+          when: ansible_play_hosts | map('extract', hostvars) | selectattr('map_server_is_member') | list == []
+
+        - name: Start and wait for the cluster
+          ansible.builtin.include_role:
+            name: wgmap.rollout.map_server
+            tasks_from: start
+          when: map_server_is_member and not ansible_check_mode
 
 - name: Let the empty map servers join, one at a time
   hosts: map_servers
@@ -29,6 +39,7 @@
   gather_facts: false
   serial: 1
   any_errors_fatal: true
+  max_fail_percentage: 0
   tags: [servers]
   tasks:
     - name: Join the cluster
@@ -43,6 +54,7 @@
   gather_facts: false
   serial: 1
   any_errors_fatal: true
+  max_fail_percentage: 0
   tags: [servers]
   tasks:
     - name: Apply the changes

@@ -10,6 +10,7 @@
   become: true
   gather_facts: false
   any_errors_fatal: true
+  max_fail_percentage: 0
   tags: [always]
   tasks:
     - name: Validate the confirmation
@@ -22,34 +23,58 @@
       run_once: true
 
 - name: Remove the agents
-  hosts: agents
+  hosts: all
   become: true
   gather_facts: false
   tags: [agents]
   tasks:
-    - name: Uninstall wgmap from this host
-      ansible.builtin.include_role:
-        name: wgmap.rollout.agent
-        tasks_from: uninstall
+    - name: Select the agents
+      ansible.builtin.meta: end_host
+      when: "'agents' not in group_names"
+      tags: [always]
+
+    - name: Work on the agents
+      when: "'agents' in group_names"
+      block:
+        - name: Uninstall wgmap from this host
+          ansible.builtin.include_role:
+            name: wgmap.rollout.agent
+            tasks_from: uninstall
 
 - name: Remove the shared gateways
-  hosts: shared_gateways
+  hosts: all
   become: true
   gather_facts: false
   tags: [shared_gateways]
   tasks:
-    - name: Uninstall wgmap from this host
-      ansible.builtin.include_role:
-        name: wgmap.rollout.shared_gateway
-        tasks_from: uninstall
+    - name: Select the shared gateways
+      ansible.builtin.meta: end_host
+      when: "'shared_gateways' not in group_names"
+      tags: [always]
+
+    - name: Work on the shared gateways
+      when: "'shared_gateways' in group_names"
+      block:
+        - name: Uninstall wgmap from this host
+          ansible.builtin.include_role:
+            name: wgmap.rollout.shared_gateway
+            tasks_from: uninstall
 
 - name: Remove the map servers
-  hosts: map_servers
+  hosts: all
   become: true
   gather_facts: false
   tags: [servers]
   tasks:
-    - name: Uninstall wgmap from this host
-      ansible.builtin.include_role:
-        name: wgmap.rollout.map_server
-        tasks_from: uninstall
+    - name: Select the map servers
+      ansible.builtin.meta: end_host
+      when: "'map_servers' not in group_names"
+      tags: [always]
+
+    - name: Work on the map servers
+      when: "'map_servers' in group_names"
+      block:
+        - name: Uninstall wgmap from this host
+          ansible.builtin.include_role:
+            name: wgmap.rollout.map_server
+            tasks_from: uninstall

@@ -1,6 +1,7 @@
 ---
 # Brings all machines to common_version: one map server at a time, the leader last, then the shared
-# gateways, then the agents in batches. Stops at the first problem; the same command resumes from there.
+# gateways, then the agents in batches. Stops at an unhealthy cluster, and at the first machine that
+# worked before its upgrade and fails after it. The same command resumes from there.
 - name: Validate the inventory
   import_playbook: validate.yml
 
@@ -9,6 +10,7 @@
   become: true
   gather_facts: false
   any_errors_fatal: true
+  max_fail_percentage: 0
   tags: [servers]
   tasks:
     - name: Fetch the release
@@ -39,6 +41,7 @@
   gather_facts: false
   serial: 1
   any_errors_fatal: true
+  max_fail_percentage: 0
   tags: [servers]
   tasks:
     - name: Upgrade this host
@@ -48,17 +51,47 @@
       when: common_needs_package or map_server_runs != common_version
 
 - name: Fetch the release for the shared gateways
-  hosts: shared_gateways
+  hosts: all
   become: true
   gather_facts: false
   tags: [shared_gateways]
   tasks:
-    - name: Fetch the release
-      ansible.builtin.include_role:
-        name: wgmap.rollout.common
-        tasks_from: prepare_upgrade
-      vars:
-        common_package: wgmap-agent
+    - name: Select the shared gateways
+      ansible.builtin.meta: end_host
+      when: "'shared_gateways' not in group_names"
+      tags: [always]
+
+    - name: Work on the shared gateways
+      when: "'shared_gateways' in group_names"
+      block:
+        - name: Fetch the release
+          ansible.builtin.include_role:
+            name: wgmap.rollout.common
+            tasks_from: prepare_upgrade
+          vars:
+            common_package: wgmap-agent
+
+        - name: Check whether the machine works
+          ansible.builtin.include_role:
+            name: wgmap.rollout.shared_gateway
+            tasks_from: check_upgrade
+
+        # The release may be its cure. If not, the fault is older than this run, and stops only this pair.
+        - name: Upgrade a faulty machine first
+          ansible.builtin.include_role:
+            name: wgmap.rollout.shared_gateway
+            tasks_from: upgrade
+          loop: ["{{ inventory_hostname | wgmap.rollout.batch_number(ansible_play_hosts, 1) }}"]
+          loop_control:
+            loop_var: shared_gateway_batch_number
+          when: common_needs_package and 'wgmap-agent' in common_machine.packages and not shared_gateway_works
+
+        # A refusal in the next play would stop the agents' upgrade too.
+        - name: Spare the last machine of a pair
+          ansible.builtin.include_role:
+            name: wgmap.rollout.shared_gateway
+            tasks_from: spare_last
+          when: common_needs_package and shared_gateway_works
 
 - name: Upgrade the shared gateways, one machine at a time
   hosts: shared_gateways
@@ -66,6 +99,7 @@
   gather_facts: false
   serial: 1
   any_errors_fatal: true
+  max_fail_percentage: 0
   tags: [shared_gateways]
   tasks:
     - name: Upgrade this host
@@ -74,47 +108,87 @@
         tasks_from: upgrade
 
 # Customers' machines come last, so that none can block the upgrade of the operator's own.
-# An unreachable agent drops out here, and does not stop the upgrade of the others.
 - name: Fetch the release for the agents
-  hosts: agents
+  hosts: all
   become: true
   gather_facts: false
   tags: [agents]
   tasks:
-    - name: Fetch the release
-      ansible.builtin.include_role:
-        name: wgmap.rollout.common
-        tasks_from: prepare_upgrade
-      vars:
-        common_package: wgmap-agent
+    - name: Select the agents
+      ansible.builtin.meta: end_host
+      when: "'agents' not in group_names"
+      tags: [always]
 
-    - name: Ask the agent for its release
-      ansible.builtin.command:
-        argv: [wgmap-agent, --json, status]
-      register: agent_status
-      changed_when: false
-      failed_when: false
-      check_mode: false
+    - name: Work on the agents
+      when: "'agents' in group_names"
+      block:
+        - name: Fetch the release
+          ansible.builtin.include_role:
+            name: wgmap.rollout.common
+            tasks_from: prepare_upgrade
+          vars:
+            common_package: wgmap-agent
 
-    # A host that has not joined runs no agent, and must not get one started.
-    - name: Record the running release
-      ansible.builtin.set_fact:
-        agent_runs: >-
-          {{ common_version if common_machine.agent.control_key == ''
-             else (agent_status.stdout | from_json).version if agent_status.rc == 0 else '' }}
-        agent_is_registered: "{{ agent_status.rc == 0 and (agent_status.stdout | from_json).registered }}"
+        - name: Ask the agent for its release
+          ansible.builtin.command:
+            argv: [wgmap-agent, --json, status]
+          register: agent_status
+          changed_when: false
+          failed_when: false
+          check_mode: false
+
+        # A host that has not joined runs no agent, and must not get one started.
+        - name: Record the running release
+          ansible.builtin.set_fact:
+            agent_runs: >-
+              {{ common_version if common_machine.agent.control_key == ''
+                 else (agent_status.stdout | from_json).version if agent_status.rc == 0 else '' }}
+            agent_is_registered: "{{ agent_status.rc == 0 and (agent_status.stdout | from_json).registered }}"
 
 - name: Upgrade the agents in batches
   hosts: agents
   become: true
   gather_facts: false
   serial: "{{ agent_batch | default('20%') }}"
+  any_errors_fatal: true
   max_fail_percentage: 0
   tags: [agents]
+  vars: &upgrade_agents
+    # An agent that was faulty with its former release says nothing about the new one, so it comes
+    # last. That needs a working agent, on which a bad release would show first.
+    upgrade_is_deferred: >-
+      {{ not agent_is_registered and common_needs_package and 'wgmap-agent' in common_machine.packages
+         and groups.agents | map('extract', hostvars) | map(attribute='agent_is_registered', default=false) is any }}
   tasks:
     - name: Upgrade this host
       ansible.builtin.include_role:
         name: wgmap.rollout.agent
         tasks_from: upgrade
       # A host at which an earlier run has stopped must stop this one too.
-      when: common_needs_package or agent_runs != common_version or not agent_is_registered
+      when:
+        - common_needs_package or agent_runs != common_version or not agent_is_registered
+        - not upgrade_is_deferred
+
+- name: Upgrade the agents that were faulty before
+  hosts: all
+  become: true
+  gather_facts: false
+  vars: *upgrade_agents
+  tags: [agents]
+  tasks:
+    - name: Select the agents
+      ansible.builtin.meta: end_host
+      when: "'agents' not in group_names"
+      tags: [always]
+
+    - name: Work on the agents
+      when: "'agents' in group_names"
+      block:
+        - name: Upgrade in batches
+          ansible.builtin.include_role:
+            name: wgmap.rollout.agent
+            tasks_from: upgrade
+          loop: ["{{ inventory_hostname | wgmap.rollout.batch_number(ansible_play_hosts, agent_batch | default('20%')) }}"]
+          loop_control:
+            loop_var: agent_batch_number
+          when: upgrade_is_deferred

@@ -6,6 +6,10 @@
     state: queried
   register: shared_gateway_unit
 
+- name: Spare the last machine of a pair
+  ansible.builtin.import_tasks: spare_last.yml
+  when: shared_gateway_unit.is_outdated and shared_gateway_unit.is_running
+
 - name: Start or restart the supervisor, keeping its tenants' tunnels
   when: shared_gateway_unit.is_outdated or not shared_gateway_unit.is_running
   block:

@@ -1,4 +1,8 @@
 ---
+- name: Spare the last machine of a pair
+  ansible.builtin.import_tasks: spare_last.yml
+  when: common_needs_package and shared_gateway_is_running and not shared_gateway_works
+
 # The new supervisor restarts the tenants' agents, a few at a time.
 - name: Replace the package
   ansible.builtin.include_role:

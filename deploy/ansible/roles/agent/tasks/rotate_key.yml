@@ -1,0 +1,5 @@
+---
+- name: Rotate the data key
+  ansible.builtin.command:
+    argv: [wgmap-agent, rotate-key]
+  changed_when: true
