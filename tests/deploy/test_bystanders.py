@@ -3,9 +3,9 @@
 Ansible ends a playbook when all hosts of a play, or of a ``serial`` batch, have failed. So each
 play that works on machines, and therefore has ``become``, takes one of two forms:
 
-- It **goes on**. It has ``hosts: all`` and no ``serial``, so it ends the playbook only if no machine
-  is left. Its first task ends the play for the hosts of other groups. Its one block repeats that
-  condition, because ``--start-at-task`` and ``--skip-tags`` can skip the first task.
+- It **goes on**. It has ``hosts: all`` and no ``serial``, so it ends the playbook only if no
+  machine is left. Its first task ends the play for the hosts of other groups. Its one block repeats
+  that condition, because ``--start-at-task`` and ``--skip-tags`` can skip the first task.
 - It **stops** the run at any fault, to protect the quorum or to hold back a bad release. That takes
   ``any_errors_fatal`` and ``max_fail_percentage``: with only one, Ansible goes on after an
   unreachable host.
@@ -50,7 +50,9 @@ VARIABLES = {
 
 
 @pytest.mark.parametrize("playbook", PLAYBOOKS, ids=lambda path: path.stem)
-def test_each_play_on_machines_either_goes_on_after_a_fault_or_stops_the_run(playbook: Path) -> None:
+def test_each_play_on_machines_either_goes_on_after_a_fault_or_stops_the_run(
+    playbook: Path,
+) -> None:
     for play in yaml.safe_load(playbook.read_text()):
         if play.get("become") and play.get("any_errors_fatal"):
             assert play.get("max_fail_percentage") == 0, play["name"]

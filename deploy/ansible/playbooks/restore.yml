@@ -56,7 +56,7 @@
       vars:
         restore_found: "{{ restore_asked.stdout | from_json }}"
 
-- name: Install the servers with their keys
+- name: Install the servers
   hosts: map_servers
   become: true
   gather_facts: false
@@ -64,6 +64,15 @@
   max_fail_percentage: 0
   roles:
     - role: wgmap.rollout.map_server
+
+# One at a time, because a stop would keep the other servers of a batch from deleting the backup's key.
+- name: Give the servers their keys
+  hosts: map_servers
+  become: true
+  gather_facts: false
+  serial: 1
+  any_errors_fatal: true
+  max_fail_percentage: 0
   tasks:
     - name: Take the keys out of the backup
       ansible.builtin.include_role:
@@ -75,6 +84,13 @@
         map_server_has_state: "{{ restore_state.stat.exists }}"
       when: restore_key != '' and not ansible_check_mode
 
+- name: Start an empty cluster
+  hosts: map_servers
+  become: true
+  gather_facts: false
+  any_errors_fatal: true
+  max_fail_percentage: 0
+  tasks:
     - name: Found a cluster if there is none
       ansible.builtin.include_role:
         name: wgmap.rollout.map_server

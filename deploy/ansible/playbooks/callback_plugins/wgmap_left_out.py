@@ -47,7 +47,7 @@ class CallbackModule(CallbackBase):
         self._errors: dict[str, str] = {}
         self._has_stopped = False
 
-    def v2_runner_on_failed(self, result: Any, ignore_errors: bool = False) -> None:  # noqa: FBT001, FBT002
+    def v2_runner_on_failed(self, result: Any, ignore_errors: bool = False) -> None:
         """Remember a failure. That of a ``run_once`` task fails all hosts of the play."""
         if not ignore_errors:
             self._remember(result, "failed")
@@ -69,7 +69,9 @@ class CallbackModule(CallbackBase):
         lines = ["Left out:"]
         lines += [f"  {host} {self._errors.get(host, 'failed')}" for host in hosts]
         if self._has_stopped:
-            lines.append("The run has stopped there, so its later steps were left out on all machines.")
+            lines.append(
+                "The run has stopped there, so its later steps were left out on all machines."
+            )
         self._display.display("\n".join(lines), stderr=True)
 
     def _remember(self, result: Any, what: str) -> None:

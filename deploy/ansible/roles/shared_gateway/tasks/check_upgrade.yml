@@ -10,8 +10,11 @@
 - name: Record whether the machine works before its upgrade
   ansible.builtin.set_fact:
     shared_gateway_is_running: "{{ shared_gateway_status.rc == 0 }}"
-    shared_gateway_works: >-
+    shared_gateway_works: "{{ shared_gateway_is_well }}"
+    # A machine with another release may be cured by its upgrade, which comes before its partner's.
+    shared_gateway_is_lost: >-
+      {{ not shared_gateway_is_well
+         and not (common_needs_package and 'wgmap-agent' in common_machine.packages and shared_gateway_is_enabled) }}
+  vars:
+    shared_gateway_is_well: >-
       {{ shared_gateway_status.rc == 0 and (shared_gateway_status.stdout | from_json).problems == [] }}
-    shared_gateway_fails_with_release: >-
-      {{ (not common_needs_package or 'wgmap-agent' not in common_machine.packages)
-         and (shared_gateway_status.rc != 0 or (shared_gateway_status.stdout | from_json).problems != []) }}

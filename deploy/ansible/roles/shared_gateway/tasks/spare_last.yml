@@ -12,5 +12,5 @@
     shared_gateway_partners: "{{ shared_gateway_other_machines | intersect(ansible_play_hosts_all) }}"
     shared_gateway_lost: >-
       {{ shared_gateway_partners | difference(ansible_play_hosts)
-         or shared_gateway_partners | map('extract', hostvars) | selectattr('shared_gateway_fails_with_release', 'defined')
-            | selectattr('shared_gateway_fails_with_release') | map(attribute='inventory_hostname') | list }}
+         or shared_gateway_partners | map('extract', hostvars) | selectattr('shared_gateway_is_lost', 'defined')
+            | selectattr('shared_gateway_is_lost') | map(attribute='inventory_hostname') | list }}

@@ -15,7 +15,7 @@
 
 # Also a machine that an earlier run has upgraded must work before the other one is touched.
 - name: Wait for the new supervisor
-  when: not ansible_check_mode and common_machine.files | intersect(['tenants.key', 'tenants.disabled']) == ['tenants.key']
+  when: not ansible_check_mode and shared_gateway_is_enabled
   block:
     # The package has only asked for the restart, and the old supervisor's status would still be read.
     - name: Wait until the supervisor has restarted  # noqa: command-instead-of-module

@@ -4,6 +4,8 @@ shared_gateway_enroller: "{{ agent_answers[0].item }}"
 shared_gateway_deployed: >-
   {{ lookup('ansible.builtin.file', inventory_dir ~ '/deployed.json') | from_json
      if (inventory_dir ~ '/deployed.json') is file else {} }}
+shared_gateway_is_enabled: >-
+  {{ common_machine.files | intersect(['tenants.key', 'tenants.disabled']) == ['tenants.key'] }}
 shared_gateway_other_machines: >-
   {{ groups.shared_gateways | difference([inventory_hostname]) | sort | map('extract', hostvars)
      | selectattr('shared_gateway_address', 'equalto', shared_gateway_address) | map(attribute='inventory_hostname') }}
