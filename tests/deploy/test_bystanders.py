@@ -3,9 +3,10 @@
 Ansible ends a playbook when all hosts of a play, or of a ``serial`` batch, have failed. So each
 play that works on machines, and therefore has ``become``, takes one of two forms:
 
-- It **goes on**. It has ``hosts: all`` and no ``serial``, so it ends the playbook only if no
+- It **goes on**. It spans all groups and has no ``serial``, so it ends the playbook only if no
   machine is left. Its first task ends the play for the hosts of other groups. Its one block repeats
   that condition, because ``--start-at-task`` and ``--skip-tags`` can skip the first task.
+  Ungrouped hosts stay out: Ansible takes a key in an inventory directory for one, and prints it.
 - It **stops** the run at any fault, to protect the quorum or to hold back a bad release. That takes
   ``any_errors_fatal`` and ``max_fail_percentage``: with only one, Ansible goes on after an
   unreachable host.
@@ -36,8 +37,11 @@ WGMAP = f"""case "$*" in
 *"tenant list") echo '{json.dumps([TENANT])}' ;;
 *" list"*) echo '[]' ;;
 esac"""
-NO_FILE = {"stat": {"exists": False}}  # what the action `copy` first asks a host
+RELEASE = "0.3.0"
+# What a host says about a file that is to be copied, and about its repository.
+FETCHING = {"stat": {"exists": False}, "versions": {"wgmap-agent": [f"{RELEASE}-1~debian12"]}}
 VARIABLES = {
+    "common_version": RELEASE,
     "common_overlay": TENANT["overlay"],
     "common_firewall": False,
     "common_repository": "https://apt.example.net",
@@ -57,7 +61,7 @@ def test_each_play_on_machines_either_goes_on_after_a_fault_or_stops_the_run(
         if play.get("become") and play.get("any_errors_fatal"):
             assert play.get("max_fail_percentage") == 0, play["name"]
         elif play.get("become"):
-            assert play["hosts"] == "all", play["name"]
+            assert play["hosts"] == "all:!ungrouped", play["name"]
             others = {"serial", "max_fail_percentage", "roles", "pre_tasks", "post_tasks"}
             assert not others & set(play), play["name"]
             selection, work = play["tasks"]
@@ -87,10 +91,10 @@ def pair(first: dict[str, Any], second: dict[str, Any]) -> dict[str, Any]:
 
 def obliging(control: ControlHost, name: str) -> dict[str, Any]:
     """Return a host on which every module succeeds, and whose daemon is outdated."""
-    status = {"name": name, "registered": True, "problems": [], "version": "0.4.0"}
+    status = {"name": name, "registered": True, "problems": [], "version": RELEASE}
     unit = {"is_outdated": True, "is_running": True}
     result = MACHINE | unit | {"rc": 0, "stdout": json.dumps(status)}
-    return fake_host(control.directory / name, modules=(), result=result | NO_FILE)
+    return fake_host(control.directory / name, modules=(), result=result | FETCHING)
 
 
 def upgradable(control: ControlHost, name: str, before: str, after: str) -> dict[str, Any]:
@@ -100,9 +104,10 @@ def upgradable(control: ControlHost, name: str, before: str, after: str) -> dict
     """
     directory = control.directory / name
     host = fake_host(directory, modules=(), result={"rc": 0})
-    for stage, state, version in (("before", before, "0.3.0"), ("after", after, "0.4.0")):
+    for stage, state, version in (("before", before, "0.2.0"), ("after", after, RELEASE)):
         status = json.dumps({"registered": state == "well", "version": version})
-        result = joined("key") | NO_FILE | {"rc": 0, "stdout": status}
+        result = joined("key") | FETCHING | {"rc": 0, "stdout": status}
+        result["packages"] = MACHINE["packages"] | {"wgmap-agent": f"{version}-1~debian12"}
         (directory / stage).write_text(json.dumps(result | {"unreachable": state == "cut off"}))
     # The module `unit` restarts the daemon with the new release.
     Path(host["ansible_python_interpreter"]).write_text(
@@ -179,6 +184,13 @@ class TestRuns:
         assert upgraded(control) == ["a4"], played.output
         assert played.code == 2
         assert "The run has stopped" in played.output
+
+    def test_a_repeated_upgrade_stops_at_the_same_agent(self, control: ControlHost) -> None:
+        agents = {name: upgradable(control, name, "well", "ill") for name in ("a1", "a2")}
+        (control.directory / "a1/upgraded").touch()
+        played = control.play(inventory(control, agents=agents), "upgrade", "--tags=agents")
+        assert upgraded(control) == ["a1"], played.output
+        assert "a1 is not registered" in left_out(played)["a1"]
 
     def test_an_agent_that_was_faulty_before_does_not_stop_an_upgrade(
         self, control: ControlHost

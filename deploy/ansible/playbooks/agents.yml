@@ -4,7 +4,7 @@
   import_playbook: validate.yml
 
 - name: Install and enrol the agents
-  hosts: all
+  hosts: all:!ungrouped
   become: true
   gather_facts: false
   tags: [agents]

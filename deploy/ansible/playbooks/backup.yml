@@ -6,7 +6,7 @@
   import_playbook: facts.yml
 
 - name: Back up
-  hosts: all
+  hosts: all:!ungrouped
   become: true
   gather_facts: false
   tasks:

@@ -2,7 +2,7 @@
 # Deploys everything in the inventory. A second run changes nothing.
 #
 # Ansible ends a playbook when all hosts of a play or of a `serial` batch have failed. So in all
-# playbooks, a play that must go on after a fault has `hosts: all`, and selects its group itself.
+# playbooks, a play that must go on after a fault spans all groups, and selects its own in a task.
 # One that must stop the run has both `any_errors_fatal` and `max_fail_percentage`.
 - name: Bring up the map servers
   import_playbook: servers.yml

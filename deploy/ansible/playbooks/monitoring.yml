@@ -1,7 +1,7 @@
 ---
 # Prometheus on the hosts of the group monitoring: scrape targets, alerts, a dashboard.
 - name: Bring up the monitoring
-  hosts: all
+  hosts: all:!ungrouped
   become: true
   gather_facts: false
   tags: [monitoring]

@@ -33,7 +33,7 @@
         map_server_is_removed: true
 
 - name: Uninstall the server
-  hosts: all
+  hosts: all:!ungrouped
   become: true
   gather_facts: false
   ignore_unreachable: true  # A lost machine is the usual reason for a removal.

@@ -4,7 +4,7 @@
   import_playbook: facts.yml
 
 - name: Rotate the data keys
-  hosts: all
+  hosts: all:!ungrouped
   become: true
   gather_facts: false
   tasks:

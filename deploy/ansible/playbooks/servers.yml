@@ -4,7 +4,7 @@
   import_playbook: validate.yml
 
 - name: Install the map servers, and start the members of the cluster
-  hosts: all
+  hosts: all:!ungrouped
   become: true
   gather_facts: false
   tags: [servers]

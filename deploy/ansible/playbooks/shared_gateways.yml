@@ -4,7 +4,7 @@
   import_playbook: validate.yml
 
 - name: Install and run the shared gateways
-  hosts: all
+  hosts: all:!ungrouped
   become: true
   gather_facts: false
   tags: [shared_gateways]

@@ -23,7 +23,7 @@
       run_once: true
 
 - name: Remove the agents
-  hosts: all
+  hosts: all:!ungrouped
   become: true
   gather_facts: false
   tags: [agents]
@@ -42,7 +42,7 @@
             tasks_from: uninstall
 
 - name: Remove the shared gateways
-  hosts: all
+  hosts: all:!ungrouped
   become: true
   gather_facts: false
   tags: [shared_gateways]
@@ -61,7 +61,7 @@
             tasks_from: uninstall
 
 - name: Remove the map servers
-  hosts: all
+  hosts: all:!ungrouped
   become: true
   gather_facts: false
   tags: [servers]

@@ -51,7 +51,7 @@
       when: common_needs_package or map_server_runs != common_version
 
 - name: Fetch the release for the shared gateways
-  hosts: all
+  hosts: all:!ungrouped
   become: true
   gather_facts: false
   tags: [shared_gateways]
@@ -109,7 +109,7 @@
 
 # Customers' machines come last, so that none can block the upgrade of the operator's own.
 - name: Fetch the release for the agents
-  hosts: all
+  hosts: all:!ungrouped
   become: true
   gather_facts: false
   tags: [agents]
@@ -170,7 +170,7 @@
         - not upgrade_is_deferred
 
 - name: Upgrade the agents that were faulty before
-  hosts: all
+  hosts: all:!ungrouped
   become: true
   gather_facts: false
   vars: *upgrade_agents
