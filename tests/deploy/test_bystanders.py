@@ -147,9 +147,10 @@ class TestRuns:
     def test_routers_are_deployed_in_batches_though_all_other_machines_of_the_run_have_failed(
         self, control: ControlHost
     ) -> None:
+        refusal = {"failed": True, "msg": "its disk is full"}
         hosts = inventory(
             control,
-            shared_gateways=pair(UNREACHABLE, fake_host(control.directory / "gw2")),
+            shared_gateways=pair(UNREACHABLE, fake_host(control.directory / "gw2", result=refusal)),
             monitoring={"mon": UNREACHABLE},
             agents={name: obliging(control, name) for name in ("cpe3", "cpe4")},
         )
@@ -162,7 +163,7 @@ class TestRuns:
         reasons = left_out(played)
         assert sorted(reasons) == ["gw1", "gw2", "mon", "ms2"]
         assert reasons["mon"].startswith("was unreachable")
-        assert reasons["gw2"] == 'failed at "Inspect the machine": the fake host lacks this module'
+        assert reasons["gw2"] == f'failed at "Inspect the machine": {refusal["msg"]}'
 
     def test_keys_are_rotated_after_a_dead_and_a_failing_batch(self, control: ControlHost) -> None:
         lie = {"failed": True, "msg": "no\n  a3 \x1b[2Jfailed"}
