@@ -9,7 +9,7 @@ play that works on machines, and therefore has ``become``, takes one of two form
   Ungrouped hosts stay out: Ansible takes a key in an inventory directory for one, and prints it.
 - It **stops** the run at any fault, to protect the quorum or to hold back a bad release. That takes
   ``any_errors_fatal`` and ``max_fail_percentage``: with only one, Ansible goes on after an
-  unreachable host.
+  unreachable host. A batch must not mix living hosts with those that have failed before.
 """
 
 import json
@@ -31,7 +31,8 @@ from support.processes.ansible import (
 )
 
 PLAYBOOKS = sorted((COLLECTION / "playbooks").glob("*.yml"))
-TENANT = {"name": "default", "overlay": ["10.66.0.0/16"], "domain": "wgmap", "instance_id": 0}
+TENANT = {"name": "default", "overlay": ["10.66.0.0/16"], "domain": None, "instance_id": 0}
+TENANT |= {"own_overlay": False, "suspended": False}
 WGMAP = f"""case "$*" in
 *"server list") echo '{{"servers": []}}' ;;
 *"tenant list") echo '{json.dumps([TENANT])}' ;;
@@ -179,11 +180,12 @@ class TestRuns:
         self, control: ControlHost, fault: str
     ) -> None:
         agents = dict.fromkeys(("a1", "a2", "a3"), UNREACHABLE)
-        agents |= {name: upgradable(control, name, "well", fault) for name in ("a4", "a5")}
+        agents |= {name: upgradable(control, name, "well", fault) for name in ("a4", "a5", "a6")}
         hosts = inventory(control, agents=agents)
         played = control.play(hosts, "upgrade", "--tags=agents", "-e", "agent_batch=2")
-        assert upgraded(control) == ["a4"], played.output
-        assert played.code == 2
+        assert upgraded(control) == ["a4", "a5"], played.output
+        assert played.code != 0
+        assert list(left_out(played)) == ["a1", "a2", "a3", "a4", "a5"]
         assert "The run has stopped" in played.output
 
     def test_a_repeated_upgrade_stops_at_the_same_agent(self, control: ControlHost) -> None:
@@ -204,11 +206,11 @@ class TestRuns:
         assert played.code == 2
 
     def test_an_unreachable_server_stops_an_upgrade(self, control: ControlHost) -> None:
-        servers = {"ms1": obliging(control, "ms1"), "ms2": UNREACHABLE}
+        servers = {"ms3": obliging(control, "ms3"), "ms2": UNREACHABLE}
         agents = {"a1": upgradable(control, "a1", "well", "well")}
         played = control.play(inventory(control, map_servers=servers, agents=agents), "upgrade")
         assert upgraded(control) == [], played.output
-        assert list(left_out(played)) == ["ms2"]
+        assert list(left_out(played)) == ["ms2"], played.output
 
     def test_the_last_machine_of_a_pair_is_upgraded_only_on_request(
         self, control: ControlHost

@@ -145,8 +145,17 @@
                  else (agent_status.stdout | from_json).version if agent_status.rc == 0 else '' }}
             agent_is_registered: "{{ agent_status.rc == 0 and (agent_status.stdout | from_json).registered }}"
 
+        # Ansible does not stop at a batch in which one host fails and the others have failed before.
+        - name: Keep the hosts that have failed out of the batches
+          ansible.builtin.add_host:
+            name: "{{ item }}"
+            groups: [agents_to_upgrade]
+          loop: "{{ ansible_play_hosts }}"
+          run_once: true
+          changed_when: false
+
 - name: Upgrade the agents in batches
-  hosts: agents
+  hosts: agents_to_upgrade
   become: true
   gather_facts: false
   serial: "{{ agent_batch | default('20%') }}"

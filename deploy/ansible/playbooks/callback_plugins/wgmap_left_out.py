@@ -48,10 +48,11 @@ class CallbackModule(CallbackBase):
         self._has_stopped = False
 
     def v2_runner_on_failed(self, result: Any, ignore_errors: bool = False) -> None:
-        """Remember a failure. That of a ``run_once`` task fails all hosts of the play."""
+        """Remember a failure, and whether it fails all hosts of the play."""
         if not ignore_errors:
             self._remember(result, "failed")
-            self._has_stopped |= result._task.run_once is True  # noqa: SLF001
+            task = result._task  # noqa: SLF001
+            self._has_stopped |= bool(task.run_once or task.any_errors_fatal)
 
     def v2_runner_on_unreachable(self, result: Any) -> None:
         """Remember that a host, or the one to which it has delegated, did not answer."""
