@@ -9,7 +9,8 @@ play that works on machines, and therefore has ``become``, takes one of two form
   Ungrouped hosts stay out: Ansible takes a key in an inventory directory for one, and prints it.
 - It **stops** the run at any fault, to protect the quorum or to hold back a bad release. That takes
   ``any_errors_fatal`` and ``max_fail_percentage``: with only one, Ansible goes on after an
-  unreachable host. A batch must not mix living hosts with those that have failed before.
+  unreachable host. Even so it would run the remaining batches, so these have only living hosts, and
+  begin with ``end_play``. Servers need neither, because each first asks for the cluster's health.
 """
 
 import json
@@ -61,6 +62,8 @@ def test_each_play_on_machines_either_goes_on_after_a_fault_or_stops_the_run(
     for play in yaml.safe_load(playbook.read_text()):
         if play.get("become") and play.get("any_errors_fatal"):
             assert play.get("max_fail_percentage") == 0, play["name"]
+            if "serial" in play and not play["hosts"].startswith("map_servers"):
+                assert play["tasks"][0].get("ansible.builtin.meta") == "end_play", play["name"]
         elif play.get("become"):
             assert play["hosts"] == "all:!ungrouped", play["name"]
             others = {"serial", "max_fail_percentage", "roles", "pre_tasks", "post_tasks"}

@@ -116,7 +116,7 @@ esac
 
 
 def test_a_refused_change_and_a_failed_restart_stop_no_other_tenant(control: ControlHost) -> None:
-    """The cluster refuses a change in ``refused``, and ``broken`` is alone in the first batch."""
+    """The cluster refuses a change in ``refused``, and ``broken`` is alone in its batch."""
     directory = control.directory
     names = ("refused", "broken", "well")  # Each tenant has one host of its name.
     peer = {"control_key": "key", "revoked": False, "suspended": False, "group": None}
@@ -153,7 +153,8 @@ esac"""
     commands = asked.read_text().splitlines()
     assert "peer set well --yes --tenant well --no-tags" in commands
     assert [line.split()[-1] for line in commands if "policy apply" in line] == ["broken", "well"]
-    assert "ok: [well]" in played.output.rpartition("Restart the agent, keeping")[2]
+    restarts = played.output.split("Restart the agent, keeping")[1:]
+    assert sorted(part.splitlines()[1] for part in restarts) == ["ok: [broken]", "ok: [well]"]
     deployed = json.loads((directory / "deployed.json").read_text())
     assert [deployed[subject]["tags"] for subject in record] == [["admin"], [], []]
 

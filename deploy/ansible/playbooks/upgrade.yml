@@ -93,8 +93,16 @@
             tasks_from: spare_last
           when: common_needs_package and shared_gateway_works
 
+        - name: Keep the machines that have failed out of the batches
+          ansible.builtin.add_host:
+            name: "{{ item }}"
+            groups: [shared_gateways_to_upgrade]
+          loop: "{{ ansible_play_hosts }}"
+          run_once: true
+          changed_when: false
+
 - name: Upgrade the shared gateways, one machine at a time
-  hosts: shared_gateways
+  hosts: shared_gateways_to_upgrade
   become: true
   gather_facts: false
   serial: 1
@@ -102,6 +110,11 @@
   max_fail_percentage: 0
   tags: [shared_gateways]
   tasks:
+    # After an unreachable host, Ansible would run the remaining batches before it stops.
+    - name: Stop after a batch that has lost a host
+      ansible.builtin.meta: end_play
+      when: ansible_play_hosts != ansible_play_hosts_all
+
     - name: Upgrade this host
       ansible.builtin.include_role:
         name: wgmap.rollout.shared_gateway
@@ -169,6 +182,11 @@
       {{ not agent_is_registered and common_needs_package and 'wgmap-agent' in common_machine.packages
          and groups.agents | map('extract', hostvars) | map(attribute='agent_is_registered', default=false) is any }}
   tasks:
+    # After an unreachable host, Ansible would run the remaining batches before it stops.
+    - name: Stop after a batch that has lost a host
+      ansible.builtin.meta: end_play
+      when: ansible_play_hosts != ansible_play_hosts_all
+
     - name: Upgrade this host
       ansible.builtin.include_role:
         name: wgmap.rollout.agent
