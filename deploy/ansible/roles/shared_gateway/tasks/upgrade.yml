@@ -1,4 +1,8 @@
 ---
+- name: Spare the last machine of a pair
+  ansible.builtin.import_tasks: spare_last.yml
+  when: common_needs_package and shared_gateway_is_running and not shared_gateway_works
+
 # The new supervisor restarts the tenants' agents, a few at a time.
 - name: Replace the package
   ansible.builtin.include_role:
@@ -11,7 +15,7 @@
 
 # Also a machine that an earlier run has upgraded must work before the other one is touched.
 - name: Wait for the new supervisor
-  when: not ansible_check_mode and common_machine.files | intersect(['tenants.key', 'tenants.disabled']) == ['tenants.key']
+  when: not ansible_check_mode and shared_gateway_is_enabled
   block:
     # The package has only asked for the restart, and the old supervisor's status would still be read.
     - name: Wait until the supervisor has restarted  # noqa: command-instead-of-module
