@@ -1,5 +1,6 @@
 """The packages that a deployment installs. The hosts' ``apt-get`` records its arguments."""
 
+import json
 from typing import NamedTuple
 
 import pytest
@@ -13,7 +14,7 @@ MACHINES = {
     "empty": MACHINE | {"packages": {}},
     "foreign": MACHINE | {"packages": {}, "architecture": "arm64"},
 }
-PACKAGE = "wgmap-agent_2.0-1~debian12_{}.deb"
+PACKAGE = "wgmap-agent_2.0-1_{}.deb"
 
 
 class Deployment(NamedTuple):
@@ -53,7 +54,7 @@ def test_only_a_kernel_without_wireguard_gets_wireguard_go(deployment: Deploymen
     assert "wireguard-go" not in deployment.apt["empty"]
 
 
-def test_an_empty_machine_gets_the_package_of_its_distribution(deployment: Deployment) -> None:
+def test_an_empty_machine_gets_the_package_of_its_architecture(deployment: Deployment) -> None:
     assert deployment.apt["empty"][-1] == f"/var/cache/apt/archives/{PACKAGE.format('amd64')}"
 
 
@@ -66,4 +67,45 @@ def test_a_deployment_keeps_an_installed_release_and_points_to_the_upgrade(
 
 def test_a_missing_package_is_named_before_apt_runs(deployment: Deployment) -> None:
     assert "foreign" not in deployment.apt
-    assert f"foreign needs {PACKAGE.format('arm64')}" in deployment.output
+    assert "foreign needs wgmap-agent 2.0 for arm64" in deployment.output
+
+
+def test_an_upgrade_takes_a_rebuilt_server_package_from_the_repository_and_awaits_the_restart(
+    control: ControlHost,
+) -> None:
+    """The release stays, so the old process would also pass the health check."""
+    directory = control.directory
+    server = {"name": "ms1", "state": "follower", "applied_index": 1, "authoritative": True}
+    status = json.dumps({"leader": "ms2", "servers": [server | {"version": "2.0"}]})
+    offered = ("2.1-1+py313.311", "2.0-1+py313.311", "2.0-1+py311")
+    table = "".join(f"wgmap-server | {version} | http://apt Packages\n" for version in offered)
+    programs = {
+        "apt-cache": f"printf '{table}'",
+        "apt-get": f'echo "apt-get $*" >> {directory}/ran',
+        "dpkg-query": "printf 'installed 2.0-1+py311'",
+        "timeout": f'shift; echo "$*" >> {directory}/ran',
+        "wgmap": f"echo status >> {directory}/ran; echo '{status}'",
+    }
+    result = MACHINE | {"packages": {"wgmap-server": "2.0-1+py311"}, "stat": {"exists": False}}
+    modules = ["command", "packages"]
+    host = fake_host(directory / "ms1", programs=programs, modules=modules, result=result)
+    (directory / "wgmap.asc").touch()
+    variables = {
+        "common_package": "wgmap-server",
+        "common_version": "2.0",
+        "common_repository": "http://apt",
+        "common_repository_key": str(directory / "wgmap.asc"),
+    }
+    inventory = {"map_servers": {"hosts": {"ms1": host}, "vars": variables}}
+    tasks = role_tasks("common", "prepare_upgrade") + role_tasks("map_server", "upgrade")
+    tasks[-1]["when"] = "common_needs_package"
+
+    played = control.play_tasks(inventory, "map_servers", tasks)
+
+    assert played.code == 0, played.output
+    lines = (directory / "ran").read_text().splitlines()
+    ran = [" ".join(word for word in line.split() if not word.startswith("--")) for line in lines]
+    install = "apt-get install wgmap-server=2.0-1+py313.311"
+    download = install  # It differs only in an option.
+    restart = "systemctl start wgmap-server"
+    assert ran == ["apt-get update", download, "status", install, restart, "status"]

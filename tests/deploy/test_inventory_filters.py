@@ -1,7 +1,6 @@
-"""The Ansible filters that derive machines' addresses, and choose each machine's package."""
+"""The Ansible filters that derive machines' addresses."""
 
 import re
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -10,12 +9,10 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding
 
 import wgmap
-from scripts.package import debian_version
 from support.ansible_plugins import COLLECTION, load
 from wgmap_cluster.listeners import self_signed
 
 INVENTORY = load("filter", "inventory")
-PACKAGES = load("filter", "packages")
 SERVERS: dict[str, dict[str, Any]] = {
     "ms1.example": {},
     "ms2": {"ansible_host": "2001:db8::2", "map_server_mesh_port": 7},
@@ -99,28 +96,9 @@ def test_listen_port_is_zero_for_a_unix_socket_or_a_disabled_listener(
     assert INVENTORY.listen_port(listen) == port
 
 
-def test_the_roles_and_the_build_script_derive_the_same_package_version() -> None:
-    system = {"ID": "ubuntu", "VERSION_ID": "24.04"}
-    for release in ("0.3.0", "1.0a1", "1.0b2", "1.0rc1", "1.0.dev3", "1.0rc1.dev3", "1.0.post1"):
-        built = debian_version(release, system)
-        assert PACKAGES.package_version(release, "ubuntu24.04") == built
-
-
 def test_the_collection_has_and_installs_the_release_of_this_checkout() -> None:
     assert value_in("galaxy.yml", "version") == wgmap.__version__
     assert value_in("roles/common/defaults/main.yml", "common_version") == wgmap.__version__
-
-
-def test_a_host_can_only_choose_among_the_packages_in_the_directory(tmp_path: Path) -> None:
-    dist = tmp_path / "dist"
-    (dist / "bookworm").mkdir(parents=True)
-    package = dist / "bookworm/wgmap-agent_1_amd64.deb"
-    for file in (package, dist / "backup.key", tmp_path / "wgmap-outside.deb"):
-        file.touch()
-    assert PACKAGES.package_file(package.name, str(dist)) == str(package)
-    for name in ("wgmap-agent_1_arm64.deb", "wgmap-*.deb", "../wgmap-outside.deb", "backup.key"):
-        assert PACKAGES.package_file(name, str(dist)) == ""
-    assert PACKAGES.package_file(package.name, str(tmp_path / "missing")) == ""
 
 
 def test_a_group_of_the_same_name_in_another_tenant_has_other_members() -> None:

@@ -1,6 +1,7 @@
 """A loader that imports the plugins of the Ansible collection as plain Python, without Ansible."""
 
 import importlib.util
+import os
 import shutil
 import subprocess
 import sys
@@ -35,9 +36,11 @@ class FakeAnsibleModule:
         self.params = params
         self.check_mode = check_mode
         self.result: dict[str, Any] = {}
+        self.run_command_environ_update: dict[str, str] = {}
 
     def run_command(self, argv: list[str]) -> tuple[int, str, str]:
-        done = subprocess.run(argv, capture_output=True, text=True, check=False)
+        environment = os.environ | self.run_command_environ_update
+        done = subprocess.run(argv, env=environment, capture_output=True, text=True, check=False)
         return done.returncode, done.stdout, done.stderr
 
     def get_bin_path(self, name: str) -> str | None:

@@ -24,6 +24,7 @@ MACHINE: dict[str, Any] = {
     "distribution": "debian12",
     "codename": "bookworm",
     "architecture": "amd64",
+    "python": "3.11",
     "packages": dict.fromkeys(
         ("wgmap-agent", "wgmap-server", "wireguard-tools", "ca-certificates", "dnsmasq-base"), "1"
     ),

@@ -4,11 +4,17 @@ from __future__ import annotations
 
 import platform
 import shutil
-import tomllib
 from pathlib import Path
 from typing import Any
 
 from ansible.module_utils.basic import AnsibleModule
+
+try:
+    import tomllib
+except ImportError:  # before Python 3.11
+    HAS_TOMLLIB = False
+else:
+    HAS_TOMLLIB = True
 
 DOCUMENTATION = """
 module: machine
@@ -27,7 +33,7 @@ EXAMPLES = """
 
 RETURN = """
 distribution:
-  description: The end of the versions of packages for this machine, such as C(debian12).
+  description: ID and VERSION_ID of its os-release, such as C(debian12).
   type: str
   returned: always
 codename:
@@ -36,6 +42,10 @@ codename:
   returned: always
 architecture:
   description: As dpkg names it.
+  type: str
+  returned: always
+python:
+  description: The version of C(/usr/bin/python3), which runs the daemons, such as C(3.11).
   type: str
   returned: always
 packages:
@@ -63,6 +73,7 @@ files:
   returned: always
 """
 
+PYTHON = Path("/usr/bin/python3")  # a link to python3.N; Ansible may use another Python
 SETTINGS = Path("/etc/wgmap")
 SERVER_STATE = Path("/var/lib/wgmap")
 AGENT_STATE = Path("/var/lib/wgmap-agent")
@@ -122,12 +133,18 @@ def describe_agent(module: AnsibleModule) -> dict[str, Any]:
 def main() -> None:
     """Return the machine's facts to Ansible."""
     module = AnsibleModule(argument_spec={}, supports_check_mode=True)
+    if not HAS_TOMLLIB:
+        module.fail_json(
+            msg=f"this machine has Python {platform.python_version()}, but wgmap needs 3.11 or"
+            " later: upgrade it to Debian 12 or Ubuntu 24.04, or run the agent in a container"
+        )
     system = platform.freedesktop_os_release()
     _, architecture, _ = module.run_command(["dpkg", "--print-architecture"], check_rc=True)
     module.exit_json(
         distribution=system["ID"] + system.get("VERSION_ID", ""),
         codename=system.get("VERSION_CODENAME", ""),
         architecture=architecture.strip(),
+        python=PYTHON.resolve().name.removeprefix("python"),
         packages=installed_packages(module),
         has_wireguard=has_wireguard(module),
         server=describe_server(module),

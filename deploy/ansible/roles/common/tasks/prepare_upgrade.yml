@@ -4,10 +4,9 @@
   wgmap.rollout.machine:
   register: common_machine
 
-- name: Record whether the machine has another release
-  ansible.builtin.set_fact:
-    common_needs_package: "{{ common_installed != common_wanted }}"
-
 - name: Fetch the release
-  ansible.builtin.include_tasks: fetch.yml
-  when: common_needs_package
+  ansible.builtin.include_tasks: "{{ common_fetch_tasks }}"
+
+- name: Record whether the machine has another package
+  ansible.builtin.set_fact:
+    common_needs_package: "{{ not common_choice.is_installed }}"

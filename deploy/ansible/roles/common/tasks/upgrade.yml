@@ -2,7 +2,7 @@
 # Replaces the package that prepare_upgrade.yml has fetched, which restarts the unit common_unit.
 - name: Install the release
   wgmap.rollout.packages:
-    names: ["{{ common_apt_name }}"]
+    names: ["{{ common_choice.apt_name }}"]
   register: common_upgraded
 
 # An interrupted run may have installed the release, and left the old process running.

@@ -1,12 +1,7 @@
 ---
-# These describe the package common_package on a machine that was inspected.
-common_wanted: "{{ common_version | string | wgmap.rollout.package_version(common_machine.distribution) }}"
+# The version of the package common_package on a machine that was inspected.
 common_installed: "{{ common_machine.packages[common_package] | default('') }}"
-common_file_name: "{{ common_package }}_{{ common_wanted }}_{{ common_machine.architecture }}.deb"
-common_file: "{{ common_file_name | wgmap.rollout.package_file(common_packages) }}"
-common_apt_name: >-
-  {{ common_package ~ '=' ~ common_wanted if common_repository
-     else '/var/cache/apt/archives/' ~ common_file_name }}
+common_fetch_tasks: "{{ 'fetch_repository.yml' if common_repository else 'fetch_file.yml' }}"
 
 # What the packages only recommend, and this machine needs. systemd-resolved accepts settings from
 # the agent's user only through polkit.

@@ -15,6 +15,15 @@
     common_unit: wgmap-server
     common_runs: "{{ map_server_runs }}"
 
+# The package has only asked for the restart. If it is the same release for more Pythons, the old
+# process would pass the next check, and two servers would restart at once.
+- name: Wait until the server has restarted
+  ansible.builtin.command:
+    argv: [timeout, "{{ map_server_ready_timeout_s }}", systemctl, start, wgmap-server]
+  changed_when: false
+  failed_when: false  # The next check says what is wrong.
+  when: map_server_runs == common_version and not ansible_check_mode
+
 - name: Wait until the server is authoritative and the cluster is healthy
   ansible.builtin.import_tasks: healthy.yml
   vars:
