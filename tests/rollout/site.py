@@ -47,8 +47,12 @@ class Machine:
 class Site:
     """The test network: the machines' containers, and the control host that runs Ansible."""
 
-    def __init__(self) -> None:
-        """Initialise an empty site, without creating any namespace or container yet."""
+    def __init__(self, base: Path | None = None) -> None:
+        """Initialise an empty site, without creating any namespace or container yet.
+
+        ``base`` is the machines' root file system, by default that of the chosen suite.
+        """
+        self._base = base
         self.directory = Path(tempfile.mkdtemp(prefix="wgmap-rollout-"))  # has the inventory
         self.prefix = f"wr{secrets.token_hex(3)}"
         self.machines: dict[str, Machine] = {}
@@ -208,7 +212,8 @@ class Site:
 
     def _mount(self, machine: Machine) -> None:
         folder = machine.root.parent
-        layers = f"lowerdir={suites.CHOSEN.base},upperdir={folder}/upper,workdir={folder}/work"
+        base = self._base or suites.CHOSEN.base
+        layers = f"lowerdir={base},upperdir={folder}/upper,workdir={folder}/work"
         run("mount", "-t", "overlay", "overlay", "-o", layers, machine.root)
         (machine.root / "etc/hostname").write_text(f"{machine.name}\n")
         # The machines lose their processes but never their page cache, so fsync only costs time.

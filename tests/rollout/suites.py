@@ -37,6 +37,21 @@ PACKAGES = (
     "dnsmasq-base",
     "cloud-init",
 )
+# Just enough for a map server or a router.
+FEW_PACKAGES = (
+    "systemd-sysv",
+    "dbus",
+    "python3",
+    "openssh-server",
+    "iproute2",
+    "iputils-ping",
+    "wireguard-go",
+    "wireguard-tools",
+    "nftables",
+    "netbase",
+    "procps",
+    "ca-certificates",
+)
 LEFT_OUT = {"trixie": ("cloud-init",)}  # There it conflicts with firewalld.
 NO_CLOUD_INIT = '--customize-hook=touch "$1/etc/cloud/cloud-init.disabled"'
 OFF = ("firewalld", "ufw", "docker", "docker.socket", "containerd")  # until a test needs them
@@ -59,6 +74,14 @@ class Suite:
             *([] if "cloud-init" not in packages else [NO_CLOUD_INIT]),
             f'--customize-hook=ln -sf {STUB_RESOLVER} "$1/etc/resolv.conf"',
         )
+        return self._root(*options)
+
+    @cached_property
+    def small_base(self) -> Path:
+        """A root file system with ``FEW_PACKAGES``, whose distribution is quick to upgrade."""
+        return self._root(f"--include={','.join(FEW_PACKAGES)}")
+
+    def _root(self, *options: str) -> Path:
         command = "env", f"WGMAP_ROOTS={CACHE}", SCRIPT, "root", self.name, *options
         return Path(run(*command, timeout_s=BUILD_S).strip())
 

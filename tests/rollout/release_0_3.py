@@ -1,0 +1,41 @@
+"""The Debian 12 packages of release 0.3, built by that release's own scripts, once on a machine."""
+
+import fcntl
+import tempfile
+from pathlib import Path
+
+from rollout import suites
+from rollout.commands import run
+from rollout.site import REPOSITORY
+
+VERSION = "0.3.0"
+COMMIT = "c3fdeed3"
+
+
+def packages() -> Path:
+    """Return the shared cache directory with both packages.
+
+    Raises SiteError if the build fails, or if a shallow clone lacks the commit.
+    """
+    directory = Path(suites.CACHE, f"release-{VERSION}")
+    directory.parent.mkdir(parents=True, exist_ok=True)
+    with Path(f"{directory}.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not directory.exists():
+            with tempfile.TemporaryDirectory(dir=directory.parent) as work:
+                _build(Path(work)).rename(directory)
+    return directory
+
+
+def _build(work: Path) -> Path:
+    """Build the packages into a new directory below ``work``, and return it."""
+    source, directory = work / "source", work / "packages"
+    source.mkdir()
+    directory.mkdir()
+    run("git", "-C", REPOSITORY, "archive", f"--output={work}/source.tar", COMMIT)
+    run("tar", "--extract", f"--file={work}/source.tar", f"--directory={source}")
+    script = source / "scripts/suite.sh"
+    build = "env", f"WGMAP_ROOTS={suites.CACHE}", script, "build", "bookworm", source, work, "--"
+    wheelhouse = run(*build, "scripts/wheelhouse.sh", work, timeout_s=suites.BUILD_S).split()[-1]
+    run(*build, "python3", "scripts/package.py", wheelhouse, directory, timeout_s=suites.BUILD_S)
+    return directory
