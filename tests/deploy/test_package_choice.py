@@ -8,6 +8,8 @@ from typing import Any
 
 import pytest
 
+from scripts.package import PYTHONS, debian_version
+from scripts.wheels import MACHINES
 from support.ansible_plugins import load
 from support.processes.ansible import MACHINE
 
@@ -35,6 +37,16 @@ def dist(directory: Path, *names: str) -> str:
     for name in names:
         (directory / "pool" / f"{name}.deb").touch()
     return str(directory)
+
+
+def test_the_roles_and_the_build_script_agree_on_machines_and_versions() -> None:
+    assert {suite: python for python, suite in PACKAGES.SUITES.items()} == PYTHONS
+    assert set(PACKAGES.ARCHITECTURES) == set(MACHINES)
+    for release in ("0.4.0", "1.0a1", "1.0b2", "1.0rc1", "1.0.dev3", "1.0rc1.dev3", "1.0.post1"):
+        for package, pythons in ((AGENT, []), (SERVER, ["3.11", "3.13"])):
+            built = debian_version(release, pythons)
+            choice = PACKAGES.package_choice(machine(), package, release, [built])
+            assert (choice["apt_name"], choice["problem"]) == (f"{package}={built}", "")
 
 
 @pytest.mark.parametrize("suite", SYSTEMS)
@@ -121,7 +133,7 @@ def test_a_router_keeps_its_package_on_every_distribution(tmp_path: Path, suite:
         ({"architecture": "armhf"}, "Install the 64-bit edition"),
         ({"architecture": "riscv64"}, "riscv64, but wgmap has packages only for amd64 and arm64"),
         ({"python": "3.15"}, "has Python 3.15, but wgmap has packages only for 3.11,"),
-        ({"architecture": "arm64"}, "Build it with `make packages`"),
+        ({"architecture": "arm64"}, "Build it with `make packages SUITES=none`"),
     ],
 )
 def test_a_router_without_a_package_is_told_what_to_do(

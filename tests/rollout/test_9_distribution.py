@@ -70,8 +70,11 @@ def test_the_roles_deploy_release_0_3(fleet: Fleet) -> None:
 
 @pytest.mark.parametrize(
     ("playbook", "release"),
-    [("upgrade", __version__), ("rollback", release_0_3.VERSION), ("upgrade", __version__)],
-    ids=["upgrade", "rollback", "upgrade again"],
+    [
+        pytest.param("upgrade", __version__, id="upgrade"),
+        pytest.param("rollback", release_0_3.VERSION, id="rollback"),
+        pytest.param("upgrade", __version__, id="again"),
+    ],
 )
 def test_a_change_of_release_loses_no_packet(fleet: Fleet, playbook: str, release: str) -> None:
     before = identities(fleet)

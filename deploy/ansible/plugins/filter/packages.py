@@ -141,7 +141,7 @@ def _why_missing(
 ) -> str:
     """Return which package a supported machine lacks, and how to build it."""
     architecture, python = machine["architecture"], machine["python"]
-    command = "`make packages`"
+    command = "`make packages SUITES=none`"  # only the agent's, for both architectures
     if package == "wgmap-server" or release.startswith("0.3."):
         command = f"`make packages SUITES={SUITES[python]}` on an {architecture} machine"
     needs = f"needs {package} {release} for {architecture} and Python {python}"
