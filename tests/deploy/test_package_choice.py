@@ -2,6 +2,7 @@
 
 import shutil
 import subprocess
+import sys
 from itertools import permutations
 from pathlib import Path
 from typing import Any
@@ -10,7 +11,7 @@ import pytest
 
 from scripts.package import PYTHONS, debian_version
 from scripts.wheels import MACHINES
-from support.ansible_plugins import load
+from support.ansible_plugins import load, run_module
 from support.processes.ansible import MACHINE
 
 PACKAGES = load("filter", "packages")
@@ -141,6 +142,11 @@ def test_a_router_without_a_package_is_told_what_to_do(
 ) -> None:
     directory = dist(tmp_path, f"{AGENT}_0.4.0-1_amd64")
     assert says in PACKAGES.package_choice(machine(**changes), AGENT, "0.4.0", directory)["problem"]
+
+
+def test_the_inspection_explains_a_python_that_is_too_old(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "tomllib", None)  # as on Ubuntu 22.04
+    assert "wgmap needs 3.11 or later" in run_module(load("modules", "machine"))["msg"]
 
 
 @pytest.mark.parametrize("key", ["architecture", "python", "distribution", "codename", "installed"])
