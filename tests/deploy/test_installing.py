@@ -109,3 +109,25 @@ def test_an_upgrade_takes_a_rebuilt_server_package_from_the_repository_and_await
     download = install  # It differs only in an option.
     restart = "systemctl start wgmap-server"
     assert ran == ["apt-get update", download, "status", install, restart, "status"]
+
+
+def test_a_package_that_apt_does_not_list_fails_a_deployment_but_not_its_preview(
+    control: ControlHost,
+) -> None:
+    """On a new machine, --check has not added the repository."""
+    programs = {"apt-cache": "", "apt-get": "", "dpkg-query": "exit 1"}
+    result = {"stat": {"exists": False}}
+    host = fake_host(control.directory / "a1", programs=programs, modules=["packages"], result=result)
+    (control.directory / "wgmap.asc").touch()
+    variables = {
+        "common_machine": MACHINES["empty"],
+        "common_package": "wgmap-agent",
+        "common_repository": "http://apt",
+        "common_repository_key": str(control.directory / "wgmap.asc"),
+    }
+    inventory = {"all": {"hosts": {"a1": host | variables}}}
+    preview = control.play_tasks(inventory, "all", role_tasks("common", "main"), "--check")
+    assert preview.code == 0, preview.output
+    played = control.play_tasks(inventory, "all", role_tasks("common", "main"))
+    assert played.code == 2, played.output
+    assert "which apt does not find in common_repository" in played.output
