@@ -117,7 +117,9 @@ def test_a_package_that_apt_does_not_list_fails_a_deployment_but_not_its_preview
     """On a new machine, --check has not added the repository."""
     programs = {"apt-cache": "", "apt-get": "", "dpkg-query": "exit 1"}
     result = {"stat": {"exists": False}}
-    host = fake_host(control.directory / "a1", programs=programs, modules=["packages"], result=result)
+    host = fake_host(
+        control.directory / "a1", programs=programs, modules=["packages"], result=result
+    )
     (control.directory / "wgmap.asc").touch()
     variables = {
         "common_machine": MACHINES["empty"],
