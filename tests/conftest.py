@@ -14,8 +14,6 @@ from hypothesis import HealthCheck, Phase, settings
 from support import contained, diagnostics, lanes
 from support.fork_server import ForkServer
 from wgmap.daemon import collector
-from wgmap.net.nftables import text_rules
-from wgmap_chaos.lab.waiting import time_scale
 from wgmap_cluster.runtime import rate_limit
 
 pytest_plugins = ["support.failures", "support.scheduling"]
@@ -80,14 +78,6 @@ def _stop_cpu_clock() -> Iterator[None]:
     """
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(rate_limit, "thread_time", lambda: 0.0)
-        yield
-
-
-@pytest.fixture(autouse=True, scope="session")
-def _scale_nft_timeout() -> Iterator[None]:
-    """Scale nft's timeout like the lab's: an emulated kernel takes seconds to load its modules."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(text_rules, "NFT_TIMEOUT_S", text_rules.NFT_TIMEOUT_S * time_scale())
         yield
 
 

@@ -18,11 +18,26 @@ from wgmap.net.nftables.nftsets import Family, Message
 from wgmap.net.nftables.owner import SEND_BUFFER_BYTES, TableOwner
 
 OTHER_RULES = "# not written by this process"
-NFT_TIMEOUT_S = 3.0  # a run of nft takes milliseconds
+# nft usually takes milliseconds, so a run that hangs is soon replaced. But a small router that is
+# booting, and loads kernel modules for the rules, may need far longer. Each attempt gets more time.
+NFT_TIMEOUTS_S = (3.0, 12.0, 60.0)
 MAX_WRITE_ATTEMPTS = 3  # The last one counts, because some hosts change other tables all the time.
 _TWINNED = "# twinned:"  # a comment to nft
 _STATIC = "# static"  # likewise
 _STATIC_MAP = re.compile(rf"^map (\w+) {{ (type [^;]+; size \d+;).* {_STATIC}$", re.MULTILINE)
+_overdue: set["Rules"] = set()  # the tables for which nft runs again after a timeout
+
+
+class NftTimeoutError(NetworkError):
+    """Every attempt to run nft was ended after its time in NFT_TIMEOUTS_S."""
+
+    def __init__(self) -> None:
+        super().__init__(f"nft did not finish in {NFT_TIMEOUTS_S[-1]:g} s", errno.ETIMEDOUT)
+
+
+def is_nft_overdue() -> bool:
+    """Return whether a thread of this process is running nft again, because it was too slow."""
+    return bool(_overdue)
 
 
 def twinned(*chains: str) -> str:
@@ -191,13 +206,23 @@ class Rules(TableOwner):
         return maps
 
     def _run_nft(self, script: str) -> None:
+        """Run an idempotent script, and repeat it with more time whenever nft is too slow."""
         try:
-            run = partial(subprocess.run, capture_output=True, text=True, timeout=NFT_TIMEOUT_S)
+            for timeout_s in NFT_TIMEOUTS_S:
+                with suppress(subprocess.TimeoutExpired):
+                    self._run_nft_once(script, timeout_s)
+                    return
+                _overdue.add(self)
+        finally:
+            _overdue.discard(self)
+        raise NftTimeoutError
+
+    def _run_nft_once(self, script: str, timeout_s: float) -> None:
+        try:
+            run = partial(subprocess.run, capture_output=True, text=True, timeout=timeout_s)
             result = run(["nft", "-f", "-"], input=script)
         except OSError as error:
             raise NetworkError("nft, of the package nftables", error.errno or errno.EIO) from error
-        except subprocess.TimeoutExpired as error:
-            raise NetworkError("nft", errno.ETIMEDOUT) from error
         if result.returncode:
             reason, _, _ = result.stderr.partition("\n")
             modules = f"which needs the kernel modules {self._modules}"
