@@ -4,7 +4,8 @@
 # Without apt, it names the missing programs, and goes on if there are none.
 #
 #   scripts/setup.sh PROFILE...     demo, dev, etcd, browser, resolved, rollout, machines, packages,
-#                                   firewalls, roots, guest, qemu, linux, image, fuzz, bench or ansible
+#                                   firewalls, roots, guest, qemu, qemu-arm, linux, image, fuzz,
+#                                   bench or ansible
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -224,6 +225,9 @@ for profile in "$@"; do
         ;;
     qemu)
         apt_install qemu-system-x86
+        ;;
+    qemu-arm)
+        apt_install qemu-system-arm
         ;;
     linux)
         apt_install gcc libc6-dev make flex bison bc xz-utils

@@ -16,6 +16,7 @@ usage: make test-long SUITE=NAME [ARGS=...]
   fuzz           parsers, agent, responder and API; ARGS is the seconds for each (60)
   packaged       the demo, and the packages under systemd, on the kernel's WireGuard (20 min); ARGS=-kNAME selects
   kernel         the packet filters and WireGuard's interface on Linux 6.1, in QEMU (25 min); ARGS selects files
+  arm64          the agent's package for arm64 under systemd, in QEMU, as a host of a lab (10 min)
   alerts         the fault of each alert, with Prometheus and Alertmanager
   rollout        playbooks and packages on booted containers (1 to 2 h); ARGS selects files
   release        packages from the apt repository, and pipx, on each distribution; ARGS=-kNAME selects one
@@ -114,6 +115,14 @@ kernel)
         tests/e2e/host/test_{wireguard,connection_shares,sender_shares,neighbours,{access,pair}_filter}.py \
         -k '(kernel or _filter or shares or neighbours or inner_interfaces) and not thorough'
     pytest_in_guest debian12 10 "$@"
+    ;;
+arm64)
+    scripts/setup.sh guest qemu-arm
+    guest=$(tests/guest/kernel.sh arm64)
+    out=$PWD/build/guest/arm64-run
+    rm -rf "$out"
+    .venv/bin/python scripts/package.py agent arm64 "$out/package"
+    WGMAP_ARM64_GUEST=$guest WGMAP_ARM64_OUT=$out WGMAP_TIME_SCALE=5 pytest_verbosely tests/arm64 "$@"
     ;;
 alerts)
     scripts/setup.sh rollout

@@ -3,6 +3,7 @@
 # build/guest. Remove its folder to get a newer one.
 #
 #   debian12   Debian 12's own kernel, the oldest that wgmap supports
+#   arm64      the same for arm64. Its folder is also the guest's root file system, a small Debian 12.
 #   user-mode  a recent Linux as a program, compiled from Debian's source. Debian's package
 #              user-mode-linux has no WireGuard, and versions before 6.16 are four times slower.
 set -euo pipefail
@@ -15,11 +16,25 @@ unpack_dependencies() { # SUITE METAPACKAGE FOLDER
 }
 
 debian12() { # FOLDER
-    unpack_dependencies bookworm linux-image-amd64 "$1"
+    unpack_dependencies bookworm "linux-image-${ARCHITECTURE:-amd64}" "$1"
     local newest
     newest=$(printf '%s\n' "$1"/boot/vmlinuz-* | sort -V | tail -n 1)
     mv "$newest" "$1/vmlinuz"
     echo "${newest##*/vmlinuz-}" >"$1/version"
+}
+
+arm64() { # FOLDER
+    local -x ARCHITECTURE=arm64
+    debian12 "$work/linux"
+    tests/guest/unpack.sh --system bookworm "$1" '?essential' usr-is-merged busybox-static kmod \
+        iputils-ping systemd python3 iproute2 netbase nftables
+    mv "$work"/linux/{vmlinuz,version} "$1"
+    mv "$work/linux/lib/modules" "$1/lib"
+    # The packages' scripts would make these files. The guest compiles what lacks bytecode, slowly.
+    cp "$1/usr/share/base-passwd/passwd.master" "$1/etc/passwd"
+    cp "$1/usr/share/base-passwd/group.master" "$1/etc/group"
+    touch "$1/etc/machine-id"
+    if command -v python3.11; then python3.11 -m compileall -q -s "$1" -p / "$1/usr/lib/python3.11"; fi
 }
 
 user-mode() { # FOLDER
@@ -41,7 +56,7 @@ user-mode() { # FOLDER
 }
 
 case ${1:-} in
-debian12) folder=$PWD/build/guest/$1 ;;
+debian12 | arm64) folder=$PWD/build/guest/$1 ;;
 user-mode) folder=$PWD/build/guest/$1-$(grep ^CONFIG "$options" | sha256sum | head -c 12) ;;
 *)
     echo "$0: there is no kernel '${1:-}'; the top of this file lists them" >&2
