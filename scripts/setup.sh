@@ -4,8 +4,8 @@
 # Without apt, it names the missing programs, and goes on if there are none.
 #
 #   scripts/setup.sh PROFILE...     demo, dev, etcd, browser, resolved, rollout, machines, packages,
-#                                   firewalls, roots, guest, qemu, qemu-arm, linux, image, fuzz,
-#                                   bench or ansible
+#                                   compiler, firewalls, roots, guest, qemu, qemu-arm, linux, image,
+#                                   fuzz, bench or ansible
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -215,7 +215,10 @@ for profile in "$@"; do
         apt_install systemd-container openssh-client
         ;;
     packages)
-        apt_install ca-certificates python3-venv python3-dev gcc libc6-dev apt-utils gpg gpg-agent
+        apt_install ca-certificates python3-venv apt-utils gpg gpg-agent
+        ;;
+    compiler)
+        apt_install ca-certificates python3-venv python3-dev gcc libc6-dev
         ;;
     roots)
         apt_install mmdebstrap debian-archive-keyring
