@@ -6,9 +6,11 @@ run in order. Each start of Python costs the emulator many seconds, so they use 
 
 import json
 import os
+import shlex
 import signal
 import socket
 import subprocess
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -18,9 +20,9 @@ import pytest
 from support.builders.policies import rule
 from support.lab import Lab, running_lab
 from support.waiting import TIMEOUT_S, wait_until
+from wgmap_agent import paths
 from wgmap_chaos.lab import shell
 from wgmap_chaos.lab.namespace import Namespace
-from wgmap_chaos.lab.ping import first_reply_ms
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(3600)]
 
@@ -28,11 +30,19 @@ BOOT = Path(__file__).parents[1] / "guest" / "boot.sh"
 NAME = "router"
 SHELL_PORT = 2323  # which boot.sh forwards
 START = f"""set -e
-modprobe --all virtio_net virtio_rng
+modprobe --all virtio_net virtio_rng tun
+chmod 666 /dev/net/tun # The guest has no udev, which would do this.
 ip link set eth0 up
 ip address add 10.0.2.15/24 dev eth0
 ip route add default via 10.0.2.2
 systemd-socket-activate --listen=0.0.0.0:{SHELL_PORT} --accept --inetd /bin/bash
+"""
+# This starts far sooner than ``wgmap-agent status``.
+ASK_STATUS = f"""import socket
+client = socket.socket(socket.AF_UNIX)
+client.connect("{paths.SOCKET}")
+client.sendall(b'{{"op": "status"}}\\n')
+print(client.makefile().readline())
 """
 
 
@@ -54,7 +64,7 @@ class Router:
 
     def status(self) -> Any:
         """Return the agent's status."""
-        return json.loads(self.run("wgmap-agent status --json"))
+        return json.loads(self.run(f"python3 -IS -c {shlex.quote(ASK_STATUS)}"))["ok"]
 
 
 @pytest.fixture(scope="module")
@@ -78,6 +88,7 @@ def router(lab: Lab) -> Iterator[Router]:
             wait_until(lambda: log.exists() and "Listening" in log.read_text(), f"a shell: {out}")
             router = Router(netns)
             router.run("dpkg --install /run/guest/out/package/wgmap-agent_*_arm64.deb")
+            router.run(f"date --set=@{time.time():.0f}")  # Its clock falls behind while it works.
             invitation = lab.wgmap("invite", NAME).strip()
             assert "also after a reboot" in router.run(f"echo {invitation} | wgmap-agent join")
             yield router
@@ -102,12 +113,14 @@ def assert_pings_pass(lab: Lab, router: Router) -> None:
     for address in agent.eids:
         router.run(f"ping -c 1 -w {TIMEOUT_S:.0f} {address}")
     for own in addresses(lab):
-        assert first_reply_ms(agent.netns, own, TIMEOUT_S) is not None
+        ping = "ping", "-c", "1", "-w", f"{TIMEOUT_S:.0f}", own
+        lab.run(agent.netns, *ping, timeout_s=2 * TIMEOUT_S)
 
 
 def test_the_agent_runs_under_its_unit_on_the_kernels_wireguard(router: Router) -> None:
     assert router.run("uname --machine") == "aarch64\n"
-    assert router.run("systemctl is-active wgmap-agent") == "active\n"
+    state = "systemctl show --value --property=ActiveState wgmap-agent"
+    wait_until(lambda: router.run(state) == "active\n", "the unit is ready")
     assert "wgm-data" in router.run("ip link show type wireguard")
 
 

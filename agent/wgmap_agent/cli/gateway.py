@@ -6,22 +6,19 @@ the files that differ, and restarts only the programs that read those, or that d
 """
 
 import shutil
-import time
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
 from ipaddress import ip_network
 from pathlib import Path
 
 from wgmap.addresses import IPAddress
 from wgmap.cli import unit
-from wgmap.clock import now
 from wgmap.config import check
-from wgmap.errors import ConfigError, UnavailableError, WgmapError
+from wgmap.errors import ConfigError, UnavailableError
 from wgmap.files import replace_file
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent import config, paths
 from wgmap_agent.cli.config_file import set_option
-from wgmap_agent.cli.join import POLL_INTERVAL_S, REGISTRATION_TIMEOUT_S, UNIT
+from wgmap_agent.cli.join import UNIT, poll_starting_agent
 from wgmap_agent.config import AgentConfig, GatewaySection
 from wgmap_agent.gateway import dnsmasq
 from wgmap_agent.host import control_client, forwarding
@@ -161,15 +158,11 @@ def _wait_for_gateway(settings: AgentConfig) -> Json:
 
     Raises UnavailableError with the problems.
     """
-    deadline = now() + REGISTRATION_TIMEOUT_S
     problems: list[Json] = []
-    while now() < deadline:
-        with suppress(WgmapError):  # The agent is starting.
-            status = _status(settings)
-            if status["registered"] and _is_running(status):
-                return dict(status["gateway"])
-            problems = status["problems"]
-        time.sleep(POLL_INTERVAL_S)
+    for status in poll_starting_agent(settings.agent.socket):
+        if status["registered"] and _is_running(status):
+            return dict(status["gateway"])
+        problems = status["problems"]
     reason = "; ".join(problem["what"] for problem in problems)
     guess = "its group may have no pool, or the host is not registered"
     raise UnavailableError(

@@ -13,7 +13,7 @@ from wgmap.errors import ConfigError, UnavailableError
 from wgmap.wg import keyfile
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent import config
-from wgmap_agent.cli import gateway
+from wgmap_agent.cli import gateway, join
 
 KEY = PrivateKey.generate()
 GROUP = {"name": "access", "gateway_key": str(KEY.public)}
@@ -97,7 +97,7 @@ def test_a_failed_start_is_reported_and_a_second_run_replaces_the_key(
     former = PrivateKey.generate()
     host.status["group"] = {**GROUP, "gateway_key": str(former.public)}
     with monkeypatch.context() as patch:
-        patch.setattr(gateway, "now", iter((0, 0, 1000)).__next__)
+        patch.setattr(join, "now", iter((0, 0, 1000)).__next__)
         with pytest.raises(UnavailableError, match="it is another key"):
             gateway.enable(host.path, former.encode())
     host.status["group"] = GROUP
@@ -108,7 +108,7 @@ def test_enable_gateway_fails_while_the_host_is_not_registered(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     host.status["registered"] = False
-    monkeypatch.setattr(gateway, "now", iter((0, 0, 1000)).__next__)
+    monkeypatch.setattr(join, "now", iter((0, 0, 1000)).__next__)
     with pytest.raises(UnavailableError, match="does not start"):
         gateway.enable(host.path, KEY.encode())
 

@@ -35,6 +35,7 @@ from wgmap.errors import (
     first_error,
 )
 from wgmap.net.errors import NetworkError
+from wgmap.net.nftables.text_rules import NftTimeoutError
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.core.agent import Agent
 from wgmap_agent.core.context import Context
@@ -274,6 +275,58 @@ async def test_the_unit_is_ready_once_the_addresses_are_set_although_no_server_a
     keeping.cancel()
     waiting.stop()
     await running
+
+
+@pytest.mark.usefixtures("alone")
+async def test_a_start_is_repeated_and_no_link_comes_up_until_nft_has_loaded_the_rules(
+    waiting: Service, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rules = StateChange(Kind.FIREWALL, "wgmap_test", None, "chain input {}")
+    link = StateChange(Kind.LINK, Interface.DATA, None, 1420)
+    attempted = list[StateChange]()
+
+    async def apply(change: StateChange) -> None:
+        attempted.append(change)
+        if len(attempted) <= 2:
+            raise NftTimeoutError
+
+    class Booting(NoInterfaces):
+        async def open(self, stack: AsyncExitStack, _: object = None) -> None:
+            await super().open(stack)
+            monkeypatch.setattr(self._kernel, "apply", apply)
+            self._kernel_sync.queue([rules, link])
+
+    monkeypatch.setattr(service, "Loop", Booting)
+    monkeypatch.setattr(service, "RETRY_S", 0.01)
+    running = asyncio.create_task(waiting.run())
+    await eventually(lambda: waiting.loop is not None and waiting.loop.is_applied)
+    assert attempted == [rules, rules, rules, link]
+    assert "nft" not in str(waiting.problems.all(now()))
+    waiting.stop()
+    await running
+
+
+@pytest.mark.parametrize(
+    ("is_overdue", "age_s", "is_extended"),
+    [(True, 0, True), (False, 0, False), (True, service.MAX_SLOW_START_S, False)],
+)
+async def test_a_slow_nft_is_a_problem_and_extends_the_start_timeout_but_not_forever(
+    waiting: Service,
+    monkeypatch: pytest.MonkeyPatch,
+    is_overdue: bool,
+    age_s: float,
+    is_extended: bool,
+) -> None:
+    told = list[str]()
+    monkeypatch.setattr(service, "notify", told.append)
+    monkeypatch.setattr(service, "is_nft_overdue", lambda: is_overdue)
+    waiting._started_at -= age_s
+    keeping = asyncio.create_task(waiting.run_housekeeping())
+    await eventually(lambda: "WATCHDOG=1" in told)
+    keeping.cancel()
+    assert ("EXTEND_TIMEOUT_USEC=90000000" in told) == is_extended
+    problems = [problem.what for problem in waiting.status().problems]
+    assert problems == ([service.SLOW_NFT.what] if is_overdue else [])
 
 
 @pytest.mark.usefixtures("alone")

@@ -7,7 +7,7 @@ galaxy_info:
   min_ansible_version: "2.17"
   platforms:
     - name: Debian
-      versions: [bookworm]
+      versions: [bookworm, trixie]
     - name: Ubuntu
-      versions: [noble]
+      versions: [noble, resolute]
 dependencies: []

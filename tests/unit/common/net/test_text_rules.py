@@ -1,0 +1,48 @@
+"""How long nft may take. tests/e2e/agent/test_slow_nft.py has a real one that is slow."""
+
+import subprocess
+from typing import Any
+
+import pytest
+
+from wgmap.net.nftables.text_rules import NFT_TIMEOUTS_S, NftTimeoutError, Rules, is_nft_overdue
+
+
+class SlowNft:
+    """Stands for ``subprocess.run``, with an nft that needs ``duration_s``."""
+
+    def __init__(self, duration_s: float) -> None:
+        self._duration_s = duration_s
+        self.was_overdue: list[bool] = []  # during each run
+
+    def __call__(
+        self, argv: list[str], *, timeout: float, **_: Any
+    ) -> subprocess.CompletedProcess[str]:
+        self.was_overdue.append(is_nft_overdue())
+        if timeout < self._duration_s:
+            raise subprocess.TimeoutExpired(argv, timeout)
+        return subprocess.CompletedProcess(argv, 0)
+
+
+def run_nft() -> None:
+    Rules.__new__(Rules)._run_nft("table inet test")  # Its sockets would need root.
+
+
+@pytest.mark.parametrize(
+    ("duration_s", "was_overdue"), [(0.01, [False]), (4, [False, True]), (50, [False, True, True])]
+)
+def test_a_slow_nft_runs_again_with_more_time(
+    monkeypatch: pytest.MonkeyPatch, duration_s: float, was_overdue: list[bool]
+) -> None:
+    nft = SlowNft(duration_s)
+    monkeypatch.setattr(subprocess, "run", nft)
+    run_nft()
+    assert nft.was_overdue == was_overdue
+    assert not is_nft_overdue()
+
+
+def test_an_nft_that_hangs_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(subprocess, "run", SlowNft(NFT_TIMEOUTS_S[-1] + 1))
+    with pytest.raises(NftTimeoutError, match="did not finish"):
+        run_nft()
+    assert not is_nft_overdue()
