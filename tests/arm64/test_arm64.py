@@ -10,7 +10,6 @@ import shlex
 import signal
 import socket
 import subprocess
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -20,6 +19,7 @@ import pytest
 from support.builders.policies import rule
 from support.lab import Lab, running_lab
 from support.waiting import TIMEOUT_S, wait_until
+from wgmap.clock import wall_time
 from wgmap_agent import paths
 from wgmap_chaos.lab import shell
 from wgmap_chaos.lab.namespace import Namespace
@@ -88,7 +88,7 @@ def router(lab: Lab) -> Iterator[Router]:
             wait_until(lambda: log.exists() and "Listening" in log.read_text(), f"a shell: {out}")
             router = Router(netns)
             router.run("dpkg --install /run/guest/out/package/wgmap-agent_*_arm64.deb")
-            router.run(f"date --set=@{time.time():.0f}")  # Its clock falls behind while it works.
+            router.run(f"date --set=@{wall_time():.0f}")  # Its clock falls behind while it works.
             invitation = lab.wgmap("invite", NAME).strip()
             assert "also after a reboot" in router.run(f"echo {invitation} | wgmap-agent join")
             yield router
