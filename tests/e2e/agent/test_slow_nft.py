@@ -13,6 +13,7 @@ from support.waiting import TIMEOUT_S, wait_until
 from wgmap.net.nftables.text_rules import NFT_TIMEOUTS_S
 from wgmap_agent import config
 from wgmap_agent.daemon.service import SLOW_NFT
+from wgmap_agent.host.control_client import request
 from wgmap_agent.host.firewall.table import table_name
 from wgmap_chaos.lab.observation import agent_status
 from wgmap_chaos.lab.ping import first_reply_ms
@@ -37,18 +38,21 @@ def test_a_host_with_a_slow_nft_joins_and_has_no_tunnel_before_its_rules(
     with running_lab(tmp_path / "lab", *options) as lab, monkeypatch.context() as patch:
         [host] = lab.file.hosts
         path = host.state_dir / "agent.toml"
+        socket = path.with_suffix(".sock")
         invitation = lab.wgmap("invite", "router")
         patch.setenv("PATH", str(nft.parent), prepend=os.pathsep)
         problems_without_rules = set[str]()
 
         def has_rules() -> bool:
-            """Look for the agent's table, and check what was true just before it was missing."""
-            status = agent_status(path.with_suffix(".sock"))
+            """Look for the agent's chains. If they are missing, check what was true before."""
+            status = agent_status(socket)
             if status is None:
                 return joining.done()
             settings = config.load(path)
             links = json.loads(lab.run(host.netns, "ip", "-json", "link", "show", "up"))
-            tables = lab.run(host.netns, real_nft, "list", "tables").split()
+            # The table itself may come earlier, with the elements of its sets.
+            chains = json.loads(lab.run(host.netns, real_nft, "--json", "list", "chains"))
+            tables = {each["chain"]["table"] for each in chains["nftables"] if "chain" in each}
             if table_name(settings.tun.interface) in tables:
                 return True
             up = {link.get("ifname") for link in links}
@@ -65,4 +69,4 @@ def test_a_host_with_a_slow_nft_joins_and_has_no_tunnel_before_its_rules(
         # Nothing restarts this agent, so the process that answers is the one that has waited.
         for address in lab.agent("a1").eids:
             assert first_reply_ms(host.netns, str(address), TIMEOUT_S) is not None
-        wait_until(lambda: not agent_status(path.with_suffix(".sock"))["problems"], "no problem")
+        wait_until(lambda: request(socket, {"op": "status"})["problems"] == [], "no problem")
