@@ -51,7 +51,7 @@ class CallbackModule(CallbackBase):
         """Remember a failure, and whether it fails all hosts of the play."""
         if not ignore_errors:
             self._remember(result, "failed")
-            task = result._task  # noqa: SLF001
+            task = result.task
             self._has_stopped |= bool(task.run_once or task.any_errors_fatal)
 
     def v2_runner_on_unreachable(self, result: Any) -> None:
@@ -76,6 +76,5 @@ class CallbackModule(CallbackBase):
         self._display.display("\n".join(lines), stderr=True)
 
     def _remember(self, result: Any, what: str) -> None:
-        # Before ansible-core 2.19 a result has no public attributes.
-        host, task, values = result._host, result._task, result._result  # noqa: SLF001
+        host, task, values = result.host, result.task, result.result
         self._errors[host.get_name()] = f'{what} at "{task.name or task.action}": {reason(values)}'

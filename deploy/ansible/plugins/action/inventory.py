@@ -10,21 +10,20 @@ task would: with the roles' defaults, templated and decrypted. It contacts no ho
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from ansible import template
 from ansible.errors import AnsibleError
 from ansible.module_utils.common.arg_spec import ArgumentSpecValidator
 from ansible.module_utils.parsing.convert_bool import boolean
 from ansible.plugins.action import ActionBase
+from ansible.template import trust_as_template
 from ansible.utils.vars import combine_vars
 from ansible_collections.wgmap.rollout.plugins.filter.inventory import addresses
 from ansible_collections.wgmap.rollout.plugins.filter.settings import wrong_settings
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Mapping
 
 ROLES = Path(__file__).parents[2] / "roles"
 ROLE_OF_GROUP = {
@@ -64,19 +63,10 @@ class Host:
         if variable not in self._values:
             self._templar.available_variables = self._variables
             try:
-                self._values[variable] = _plain(self._templar.template(self._variables[variable]))
+                self._values[variable] = self._templar.template(self._variables[variable])
             except AnsibleError as error:
                 raise VariableError(f"{variable}: {error}") from error
         return self._values[variable]
-
-
-def _plain(value: Any) -> Any:
-    """Return a value with its vaulted strings decrypted, which ansible-core 2.17 puts off."""
-    if isinstance(value, Mapping):
-        return {key: _plain(item) for key, item in value.items()}
-    if isinstance(value, list):
-        return [_plain(item) for item in value]
-    return str(value) if hasattr(value, "__ENCRYPTED__") else value
 
 
 class Validator:
@@ -238,6 +228,5 @@ class ActionModule(ActionBase):
 
     def _load(self, role: str, file: str) -> dict[str, Any]:
         """Return the content of a role's YAML file."""
-        # Since 2.19, ansible-core evaluates only templates that are marked as trusted.
-        trust = getattr(template, "trust_as_template", str)
-        return self._loader.load(trust((ROLES / role / file).read_text(encoding="utf-8")))
+        text = (ROLES / role / file).read_text(encoding="utf-8")
+        return self._loader.load(trust_as_template(text))  # Ansible evaluates no other templates.

@@ -4,7 +4,7 @@ galaxy_info:
   author: The wgmap developers
   description: The agent of wgmap, its keys, configuration and units
   license: Apache-2.0
-  min_ansible_version: "2.17"
+  min_ansible_version: "2.19"
   platforms:
     - name: Debian
       versions: [bookworm, trixie]
