@@ -16,7 +16,7 @@ usage: make test-long SUITE=NAME [ARGS=...]
   fuzz           parsers, agent, responder and API; ARGS is the seconds for each (60)
   packaged       the demo, and the packages under systemd, on the kernel's WireGuard (20 min); ARGS=-kNAME selects
   kernel         the packet filters and WireGuard's interface on Linux 6.1, in QEMU (25 min); ARGS selects files
-  arm64          the agent's package for arm64 under systemd, in QEMU, as a host of a lab (10 min)
+  arm64          the agent's package for arm64 under systemd, in QEMU, as a host of a lab (5 min)
   alerts         the fault of each alert, with Prometheus and Alertmanager
   rollout        playbooks and packages on booted containers (1 to 2 h); ARGS selects files
   release        packages from the apt repository, and pipx, on each distribution; ARGS=-kNAME selects one

@@ -164,6 +164,11 @@ class KernelSync:
             await self._apply_changes()
             await self._apply_tunnel_routes(len(self._tunnel_routes))
 
+    async def apply_ahead(self, change: StateChange) -> None:
+        """Apply one queued change at once. This may only be called within ``apply_everything``."""
+        entry = change.kind, change.name
+        await self._apply_oldest({entry: self._changes.pop(entry)})
+
     async def repair_before_stop(self) -> None:
         """Before the agent stops, plan repairs if another program has changed its kernel state.
 

@@ -38,7 +38,7 @@ def test_a_host_with_a_slow_nft_joins_and_has_no_tunnel_before_its_rules(
     with running_lab(tmp_path / "lab", *options) as lab, monkeypatch.context() as patch:
         [host] = lab.file.hosts
         path = host.state_dir / "agent.toml"
-        socket = path.with_suffix(".sock")
+        socket = config.place(path).socket
         invitation = lab.wgmap("invite", "router")
         patch.setenv("PATH", str(nft.parent), prepend=os.pathsep)
         problems_without_rules = set[str]()
@@ -50,13 +50,14 @@ def test_a_host_with_a_slow_nft_joins_and_has_no_tunnel_before_its_rules(
                 return joining.done()
             settings = config.load(path)
             links = json.loads(lab.run(host.netns, "ip", "-json", "link", "show", "up"))
+            wireguard_peers = lab.run(host.netns, "wg", "show", "all", "peers")
             # The table itself may come earlier, with the elements of its sets.
             chains = json.loads(lab.run(host.netns, real_nft, "--json", "list", "chains"))
             tables = {each["chain"]["table"] for each in chains["nftables"] if "chain" in each}
             if table_name(settings.tun.interface) in tables:
                 return True
-            up = {link.get("ifname") for link in links}
-            assert not up & {settings.data.interface, settings.control.interface}
+            assert settings.data.interface not in {link.get("ifname") for link in links}
+            assert settings.control.interface not in wireguard_peers
             assert not status["registered"]
             problems_without_rules.update(problem["what"] for problem in status["problems"])
             return False
