@@ -96,7 +96,7 @@ def _load_own_key(config: ServerConfig, name: str, expected: bytes) -> PrivateKe
 async def open_interface(name: str) -> WireGuardInterface:
     """Open an interface to read or configure its peers. Raises WireGuardError and ConfigError."""
     backend = await probe.choose()
-    return await backend.open(name, offloads=False)
+    return await backend.open(name, udp_gro=False)
 
 
 async def ensure_interface(
@@ -104,7 +104,7 @@ async def ensure_interface(
 ) -> WireGuardInterface:
     """Open or create an interface and correct it. Raises WireGuardError and NetworkError."""
     # The firewall's rate limits must count each datagram.
-    wireguard = await backend.open(spec.interface, offloads=False)
+    wireguard = await backend.open(spec.interface, udp_gro=False)
     try:
         state = await wireguard.read_settings()
         # Setting a private key ends all sessions of an interface, even if the key is the same.

@@ -5,17 +5,13 @@ keys, use the admin socket, signal the other processes, and speak for this serve
 no call is allowed that names a file or a process, and the only new socket is UDP over IPv4, which
 neither the mesh nor the control tunnels carry. All other calls fail with EPERM, and so does the
 import of a module that is not loaded yet.
-
-libseccomp, which systemd needs too, knows the numbers of the calls on each architecture.
 """
 
-import ctypes
 import errno
-import os
 import socket
-import struct
 import termios
 
+from wgmap import seccomp
 from wgmap.errors import ConfigError
 from wgmap_cluster.runtime import capabilities
 
@@ -29,7 +25,7 @@ FREE_CALLS = (
 )
 _SOCKADDR_IN_BYTES = 16
 # Calls, with the values that some of their arguments must have, by position.
-LIMITED_CALLS: tuple[tuple[str, dict[int, int]], ...] = (
+LIMITED_CALLS: tuple[seccomp.Call, ...] = (
     (
         "socket",
         {
@@ -52,39 +48,13 @@ LIMITED_CALLS: tuple[tuple[str, dict[int, int]], ...] = (
     ("setsockopt", {1: socket.IPPROTO_TCP, 2: socket.TCP_NOTSENT_LOWAT}),
     ("ioctl", {1: termios.FIONBIO}),
 )
-# From seccomp.h.
-_ALLOW = 0x7FFF0000
-_REFUSE = 0x00050000 | errno.EPERM
-_EQUAL = 4
-_COMPARISON = struct.Struct("IIQ8x")  # scmp_arg_cmp: position, operator, value
 
 
 def enter() -> None:
     """Drop all capabilities and install the seccomp filter, irreversibly. Raises ConfigError."""
-    try:
-        library = ctypes.CDLL("libseccomp.so.2")
-    except OSError as error:
-        raise ConfigError(f"control.tls_port: {error}; install libseccomp2") from error
     capabilities.drop()
-    library.seccomp_init.restype = ctypes.c_void_p
-    rules = ctypes.c_void_p(library.seccomp_init(_REFUSE))
-
-    def allow(name: str, values: dict[int, int]) -> None:
-        number = library.seccomp_syscall_resolve_name(name.encode())
-        tests = b"".join(_COMPARISON.pack(place, _EQUAL, value) for place, value in values.items())
-        _check(library.seccomp_rule_add_array(rules, _ALLOW, number, len(values), tests))
-
-    for name in FREE_CALLS:
-        allow(name, {})
-    for name, values in LIMITED_CALLS:
-        allow(name, values)
-    _check(library.seccomp_load(rules))
-    library.seccomp_release(rules)
-
-
-def _check(result: int) -> None:
-    if result:
-        raise ConfigError(
-            f"control.tls_port: cannot restrict the listener: {os.strerror(-result)}; it needs a"
-            " kernel with seccomp filters, and SystemCallFilter=seccomp in the server's unit"
-        )
+    calls: list[seccomp.Call] = [*((name, {}) for name in FREE_CALLS), *LIMITED_CALLS]
+    try:
+        seccomp.install(calls, seccomp.ALLOW, otherwise=seccomp.fail_with(errno.EPERM))
+    except OSError as error:
+        raise ConfigError(f"control.tls_port: cannot restrict the listener: {error}") from error

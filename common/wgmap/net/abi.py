@@ -9,6 +9,7 @@ class Constants(NamedTuple):
 
     tunsetiff: int
     tunsetpersist: int
+    tunsetoffload: int
     so_sndbufforce: int
 
 
@@ -18,6 +19,7 @@ def constants_of(machine: str) -> Constants:
     return Constants(
         tunsetiff=write | 0x0454CA,
         tunsetpersist=write | 0x0454CB,
+        tunsetoffload=write | 0x0454D0,
         so_sndbufforce=31 if machine.startswith("mips") else 32,
     )
 

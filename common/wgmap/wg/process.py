@@ -21,7 +21,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from wgmap.net.readiness import wait_readable
-from wgmap.wg import uapi, without_offloads
+from wgmap.wg import uapi, without_udp_gro
 from wgmap.wg.interface import InterfaceConfig, WireGuardError
 from wgmap.wg.userspace import CONNECTION_LOST, Connection, UserspaceInterface, socket_path
 
@@ -47,7 +47,7 @@ class UserspaceBackend:
     def __init__(self, program: str = "wireguard-go") -> None:
         self._program = program
 
-    async def open(self, interface: str, *, offloads: bool = True) -> UserspaceInterface:
+    async def open(self, interface: str, *, udp_gro: bool = True) -> UserspaceInterface:
         """Adopt the interface if its process is running, or start one. Raises WireGuardError.
 
         The process runs in the network namespace of the calling thread. A caller that may not write
@@ -62,7 +62,7 @@ class UserspaceBackend:
         if connection is None and _is_read_only(socket_path(interface).parent):
             connection = await _wait_for_unit(interface)
         elif connection is None:
-            connection = await self._start(interface, offloads=offloads)
+            connection = await self._start(interface, udp_gro=udp_gro)
         _check_namespace(interface, connection)
         return UserspaceInterface(interface, connection)
 
@@ -79,18 +79,15 @@ class UserspaceBackend:
         if connection is None:
             await _check_absent(interface)
 
-    async def _start(self, interface: str, *, offloads: bool) -> Connection:
+    async def _start(self, interface: str, *, udp_gro: bool) -> Connection:
         program = shutil.which(self._program)
         if program is None:
             raise WireGuardError(interface, errno.ENOENT, f"no program {self._program}")
         await _check_absent(interface)
         # With "setsid --fork" the process is not our child, so it neither ends with us nor becomes
         # a zombie. With "-f" it does not fork again: we identify it by the pid that listens.
-        command = ["setsid", "--fork"]
-        if offloads:
-            command += program, "-f", interface
-        else:
-            command += sys.executable, "-P", "-m", without_offloads.__name__, program, interface
+        wrapper = [] if udp_gro else [sys.executable, "-P", "-m", without_udp_gro.__name__]
+        command = ["setsid", "--fork", *wrapper, program, "-f", interface]
         with _bounded_output() as output:
             with _timer_slack(TIMER_SLACK_NS):
                 launcher = await asyncio.create_subprocess_exec(
