@@ -29,6 +29,7 @@ from support.processes.ansible import (
     fake_host,
     joined,
     needs_ansible,
+    role_tasks,
 )
 
 PLAYBOOKS = sorted((COLLECTION / "playbooks").glob("*.yml"))
@@ -104,12 +105,13 @@ def obliging(control: ControlHost, name: str) -> dict[str, Any]:
 def upgradable(control: ControlHost, name: str, before: str, after: str) -> dict[str, Any]:
     """Return an agent with an old package, which is ``well`` or ``ill`` before and after.
 
-    After its upgrade it may also be ``cut off``.
+    After its upgrade it may also be ``cut off``, or print a ``garbled`` status.
     """
     directory = control.directory / name
     host = fake_host(directory, modules=(), result={"rc": 0})
     for stage, state, version in (("before", before, "0.2.0"), ("after", after, RELEASE)):
         status = json.dumps({"registered": state == "well", "version": version})
+        status = f"Warning\n{status}" if state == "garbled" else status
         result = joined("key") | FETCHING | {"rc": 0, "stdout": status}
         result["packages"] = MACHINE["packages"] | {"wgmap-agent": f"{version}-1~debian12"}
         (directory / stage).write_text(json.dumps(result | {"unreachable": state == "cut off"}))
@@ -191,12 +193,49 @@ class TestRuns:
         assert list(left_out(played)) == ["a1", "a2", "a3", "a4", "a5"]
         assert "The run has stopped" in played.output
 
-    def test_a_repeated_upgrade_stops_at_the_same_agent(self, control: ControlHost) -> None:
-        agents = {name: upgradable(control, name, "well", "ill") for name in ("a1", "a2")}
+    @pytest.mark.parametrize(
+        ("fault", "reason"), [("ill", "is not registered"), ("garbled", "does not tell its state")]
+    )
+    def test_a_repeated_upgrade_stops_at_the_same_agent(
+        self, control: ControlHost, fault: str, reason: str
+    ) -> None:
+        agents = {name: upgradable(control, name, "well", fault) for name in ("a1", "a2")}
         (control.directory / "a1/upgraded").touch()
         played = control.play(inventory(control, agents=agents), "upgrade", "--tags=agents")
         assert upgraded(control) == ["a1"], played.output
-        assert "a1 is not registered" in left_out(played)["a1"]
+        assert f"a1 {reason}" in left_out(played)["a1"]
+
+    def test_no_faulty_machine_keeps_a_rollback_from_the_others(self, control: ControlHost) -> None:
+        """The gateway and a1 have the release already. It cures a3, but not a2."""
+        states = {"gw1": "ill", "a1": "ill", "a2": "ill", "a3": "well"}
+        agents = {name: upgradable(control, name, "ill", state) for name, state in states.items()}
+        for name in ("gw1", "a1"):
+            (control.directory / name / "upgraded").touch()
+        state = control.directory / "gw1/after"
+        state.write_text(json.dumps(json.loads(state.read_text()) | {"files": ["tenants.key"]}))
+        gateway = agents.pop("gw1") | {"shared_gateway_seat": 1}
+        hosts = inventory(control, shared_gateways={"gw1": gateway}, agents=agents)
+        played = control.play(hosts, "rollback", "--skip-tags=servers")
+        assert "a3" in upgraded(control), played.output
+        assert list(left_out(played)) == ["a1", "a2"]
+
+    def test_an_agent_that_has_the_release_already_does_not_vouch_for_it(
+        self, control: ControlHost
+    ) -> None:
+        agents = {"a1": upgradable(control, "a1", "well", "well")}
+        agents |= {name: upgradable(control, name, "ill", "ill") for name in ("a2", "a3")}
+        (control.directory / "a1/upgraded").touch()
+        played = control.play(inventory(control, agents=agents), "upgrade", "--tags=agents")
+        assert upgraded(control) == ["a1", "a2"], played.output
+
+    def test_an_upgrade_stops_when_it_cuts_off_an_agent_that_was_faulty_before(
+        self, control: ControlHost
+    ) -> None:
+        agents = {"a1": upgradable(control, "a1", "well", "well")}
+        agents |= {name: upgradable(control, name, "ill", "cut off") for name in ("a2", "a3")}
+        played = control.play(inventory(control, agents=agents), "upgrade", "--tags=agents")
+        assert upgraded(control) == ["a1", "a2"], played.output
+        assert "a2 became unreachable" in left_out(played)["a3"]
 
     def test_an_agent_that_was_faulty_before_does_not_stop_an_upgrade(
         self, control: ControlHost
@@ -228,3 +267,11 @@ class TestRuns:
         assert "--limit gw2" in left_out(played)["gw2"]
         played = control.play(hosts, "upgrade", "--limit=gw2")
         assert worked(played, "Install the release") == ["gw2"], played.output
+
+    def test_a_deployment_does_not_restart_the_last_machine_of_a_pair(
+        self, control: ControlHost
+    ) -> None:
+        hosts = inventory(control, shared_gateways=pair(UNREACHABLE, obliging(control, "gw2")))
+        played = control.play_tasks(hosts, "shared_gateways", role_tasks("shared_gateway", "run"))
+        assert "gw2 was not restarted, because gw1 could not take over" in played.output
+        assert "Enable the tenants" not in played.output

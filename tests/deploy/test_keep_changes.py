@@ -265,3 +265,11 @@ def test_a_manual_group_membership_is_kept_and_its_group_is_not_changed() -> Non
 
 def test_a_host_manually_removed_from_its_group_has_a_conflict() -> None:
     assert conflict(MEMBER, last=MEMBER, groups=[GROUP_ROW]).startswith("agent_group: ")
+
+
+def test_a_deleted_host_of_a_signed_tenant_does_not_pass_for_new_without_a_record() -> None:
+    signed = NEW | {"trust_dir": "/trust"}
+    others = [PEER | {"name": "a2"}]
+    assert "deployed.json" in conflict(signed, last=None, peers=others)
+    assert deploy(signed, last=signed | {"name": "a2"}, peers=others)["agents"] == [signed]
+    assert deploy(signed, last=None, peers=[])["agents"] == [signed]

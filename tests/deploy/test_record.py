@@ -31,6 +31,8 @@ def slurped(*copies: Any) -> list[dict[str, str]]:
         pytest.param(NEW, [], id="restored servers"),
         pytest.param(NEW, [{PEER: {"tags": ["old"], "serial": 2}}], id="0.3 has deployed"),
         pytest.param(OLD, ["damaged", NEW], id="a damaged copy"),
+        pytest.param(OLD, [{"x": {"serial": "z"}}, NEW], id="a damaged serial"),
+        pytest.param(OLD, [{PEER: {"serial": 3, "withdrawn": [1]}}, NEW], id="a damaged list"),
     ],
 )
 def test_the_newest_copy_of_a_subject_wins(own: Any, servers: list[Any]) -> None:
@@ -43,8 +45,15 @@ def test_a_workstations_copy_from_a_former_cluster_is_ignored() -> None:
     assert RECORD.newest_record(NEW | founded, slurped(founded), []) == NEW | founded
 
 
+def test_a_workstations_copy_outlives_a_colleagues_deployment_to_restored_servers() -> None:
+    own = NEW | {"cluster": {"founded": "2027-01-04"}}
+    colleagues = {"peer blue/b1": {"serial": 1}}
+    assert RECORD.newest_record(own, slurped(colleagues), []) == own | colleagues
+
+
 def test_a_server_cannot_overrule_the_record_of_a_signed_tenant() -> None:
     assert RECORD.newest_record(OLD, slurped(NEW), ["acme"]) == OLD
+    assert RECORD.newest_record({}, slurped(NEW), ["acme"]) == {}
     assert RECORD.newest_record(OLD, slurped(NEW), ["blue"]) == NEW
 
 

@@ -68,6 +68,9 @@ def signing_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("WGMAP_SERVER", "https://192.0.2.1:8443")
     monkeypatch.setenv("WGMAP_CA", str(tmp_path / "templated"))
     (tmp_path / "trust").mkdir()
+    # This workstation has deployed the tenant before.
+    (tmp_path / ".wgmap").mkdir()
+    (tmp_path / ".wgmap/deployed.json").write_text(json.dumps({"tenant acme": {"serial": 1}}))
 
 
 def play(

@@ -186,6 +186,28 @@ def test_a_new_server_gets_the_clusters_backup_key_and_no_other(
 
 
 @pytest.mark.parametrize(
+    ("is_member", "message"),
+    [(False, '"map_server_backup_public_key": "ours"'), (True, "to different keys")],
+    ids=["stranger", "member"],
+)
+def test_no_single_machine_chooses_a_new_servers_backup_key(
+    tmp_path: Path, control: ControlHost, is_member: bool, message: str
+) -> None:
+    state = {"is_member": is_member, "settings": {"backup": {"encrypt_to": "theirs"}}}
+    hosts = {
+        "ms1": fake_host(tmp_path / "ms1", modules=(), result=MACHINE | {"server": state}),
+        "ms2": server(tmp_path / "ms2", backup={"encrypt_to": "ours"}),
+        "ms3": fake_host(tmp_path / "ms3", modules=(), result=MACHINE),
+    }
+    show = {"ansible.builtin.debug": {"var": "map_server_backup_public_key"}}
+    tasks = [*role_tasks("map_server", "own_machine", "backup_key"), show]
+    inventory = {"all": COMMON, "map_servers": {"hosts": hosts}}
+    played = control.play_tasks(inventory, "all", tasks, "--limit=ms3")
+    assert message in played.output
+    assert (played.code != 0) == is_member
+
+
+@pytest.mark.parametrize(
     ("key", "message"),
     [("", "backup.key is missing"), (KEY.encode(), "is not the key of")],
     ids=["missing", "wrong"],

@@ -1,6 +1,7 @@
 ---
 # Returns to an older release: set common_version to it. Unlike `upgrade`, this first repairs the
-# servers that the newer release has left unable to serve.
+# servers that the newer release has left unable to serve, and does not stop at a gateway or an agent
+# that was faulty before.
 - name: Validate the inventory
   import_playbook: validate.yml
 
@@ -24,3 +25,5 @@
 
 - name: Bring the other machines to the release
   import_playbook: upgrade.yml
+  vars:
+    upgrade_is_rollback: true

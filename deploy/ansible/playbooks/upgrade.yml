@@ -119,6 +119,7 @@
       ansible.builtin.include_role:
         name: wgmap.rollout.shared_gateway
         tasks_from: upgrade
+      when: common_needs_package or not upgrade_is_rollback | default(false)
 
 # Customers' machines come last, so that none can block the upgrade of the operator's own.
 - name: Fetch the release for the agents
@@ -154,9 +155,26 @@
         - name: Record the running release
           ansible.builtin.set_fact:
             agent_runs: >-
-              {{ common_version if common_machine.agent.control_key == ''
-                 else (agent_status.stdout | from_json).version if agent_status.rc == 0 else '' }}
-            agent_is_registered: "{{ agent_status.rc == 0 and (agent_status.stdout | from_json).registered }}"
+              {{ common_version if common_machine.agent.control_key == '' else upgrade_status.version | default('') }}
+            agent_is_registered: "{{ upgrade_status.registered | default(false) is true }}"
+          vars:
+            upgrade_status: "{{ agent_status | wgmap.rollout.printed_status }}"
+
+        - name: Look for a working agent on which a bad release would show
+          ansible.builtin.set_fact:
+            upgrade_has_canary: >-
+              {{ ansible_play_hosts | map('extract', hostvars) | selectattr('agent_is_registered')
+                 | map(attribute='common_needs_package') is any }}
+          run_once: true
+
+        # An agent that was faulty with its former release says nothing about the new one. A rollback
+        # is for the faulty agents, so none of them may keep it from the others.
+        - name: Decide whether the agent comes last
+          ansible.builtin.set_fact:
+            upgrade_is_deferred: >-
+              {{ not agent_is_registered
+                 and (upgrade_is_rollback | default(false)
+                      or (upgrade_has_canary and common_needs_package and 'wgmap-agent' in common_machine.packages)) }}
 
         # Ansible does not stop at a batch in which one host fails and the others have failed before.
         - name: Keep the hosts that have failed out of the batches
@@ -175,12 +193,6 @@
   any_errors_fatal: true
   max_fail_percentage: 0
   tags: [agents]
-  vars: &upgrade_agents
-    # An agent that was faulty with its former release says nothing about the new one, so it comes
-    # last. That needs a working agent, on which a bad release would show first.
-    upgrade_is_deferred: >-
-      {{ not agent_is_registered and common_needs_package and 'wgmap-agent' in common_machine.packages
-         and groups.agents | map('extract', hostvars) | map(attribute='agent_is_registered', default=false) is any }}
   tasks:
     # After an unreachable host, Ansible would run the remaining batches before it stops.
     - name: Stop after a batch that has lost a host
@@ -200,7 +212,6 @@
   hosts: all:!ungrouped
   become: true
   gather_facts: false
-  vars: *upgrade_agents
   tags: [agents]
   tasks:
     - name: Select the agents
@@ -214,7 +225,7 @@
         - name: Upgrade in batches
           ansible.builtin.include_role:
             name: wgmap.rollout.agent
-            tasks_from: upgrade
+            tasks_from: upgrade_faulty
           loop: ["{{ inventory_hostname | wgmap.rollout.batch_number(ansible_play_hosts, agent_batch | default('20%')) }}"]
           loop_control:
             loop_var: agent_batch_number

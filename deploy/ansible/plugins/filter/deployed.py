@@ -84,7 +84,7 @@ class _Merge:
         last = self._deployed.get(subject, {})
         canonical = {key: _canonical(key, value) for key, value in wanted.items()}
         former = last.get("withdrawn", []) + [[key, last[key]] for key in wanted if last.get(key)]
-        withdrawn = [[key, value] for key, value in former if value != canonical[key]]
+        withdrawn = [[key, value] for key, value in former if value != canonical.get(key)]
         self.record[subject] = last | canonical | {"withdrawn": withdrawn}
         result = dict(wanted)
         for key, value in (current or {}).items():
@@ -114,7 +114,7 @@ class _Merge:
 
     def was_unset(self, subject: str, key: str) -> bool:
         """Return whether the inventory left this value unset in the last deployment."""
-        return self.knows(subject) and not self._deployed[subject][key]
+        return not self._deployed.get(subject, {}).get(key, True)
 
     def refuse(self, reason: str) -> None:
         """Record a conflict that fails the host, unless ``common_overwrite`` is set."""
@@ -130,6 +130,7 @@ def keep_changes(
     peers = {(row["tenant"], row["name"].lower()): row for row in cluster["peers"]}
     groups = {(row["tenant"], row["name"].lower()): row for row in cluster["groups"]}
     identities = {(row["name"].lower(), row["control_key"]) for row in cluster["peers"]}
+    tenants_with_hosts = {row["tenant"] for row in cluster["peers"]}
     result: Row = {"agents": [], "members": [], "conflicts": {}, "kept": {}, "suspended": []}
     record = dict(deployed)
     for agent in agents:
@@ -145,6 +146,14 @@ def keep_changes(
         if peer is None and (merge.has_joined(f"peer {tenant}/{name}") or has_unknown_key):
             merge.refuse(
                 f"agent_name: {name} had joined, but its peer was deleted, or a restore has lost it"
+            )
+        # The servers' record does not count for a signed tenant, and without one a deleted host
+        # would pass for a new one.
+        is_signed = bool(agent.get("trust_dir"))
+        if is_signed and tenant in tenants_with_hosts and not merge.knows(f"tenant {tenant}"):
+            merge.refuse(
+                f"agent_trust_dir: the signed tenant {tenant} has hosts, but is not in this"
+                " workstation's deployed.json; copy that file from the one that has deployed it"
             )
         _merge_tenant(merge, agent, tenants.get(tenant), cluster["policies"].get(tenant, ""))
         merged_values = _merge_peer(merge, agent, peer)

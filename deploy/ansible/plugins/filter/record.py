@@ -31,7 +31,7 @@ options:
     elements: dict
     required: true
   signed_tenants:
-    description: The tenants for which the control host's copy overrules those of the servers.
+    description: The tenants for which only the control host's copy counts.
     type: list
     elements: str
     required: true
@@ -55,9 +55,10 @@ Record = dict[str, dict[str, Any]]
 def newest_record(own: Record, answers: list[dict[str, Any]], signed_tenants: list[str]) -> Record:
     """Return the newest values of each subject, from the control host's copy and the servers'."""
     copies = [copy for copy in map(_decode, answers) if copy]
-    # Restored servers, and those of 0.3, have no copy that could tell which cluster this is.
+    # Restored servers, and those of 0.3, do not tell which cluster this is.
+    foundings = set(map(_founded, copies)) - {""}
     # The control host wins a tie, because the roles of 0.3 change its copy and raise no serial.
-    if not copies or _founded(own) in map(_founded, copies):
+    if not foundings or _founded(own) in foundings:
         copies.append(own)
     newest: Record = {}
     for copy in copies:
@@ -65,11 +66,9 @@ def newest_record(own: Record, answers: list[dict[str, Any]], signed_tenants: li
             if _serial(values) >= _serial(newest.get(subject, {})):
                 newest[subject] = values
     # With a forged record, a server could get a deleted host or a removed tag signed again.
-    for subject, values in own.items():
-        tenant = TENANT_OF_SUBJECT.match(subject)
-        if tenant and tenant[1] in signed_tenants:
-            newest[subject] = values
-    return newest
+    signed = {subject for subject in newest | own if _tenant(subject) in signed_tenants}
+    unsigned = {subject: values for subject, values in newest.items() if subject not in signed}
+    return unsigned | {subject: values for subject, values in own.items() if subject in signed}
 
 
 def updated_record(record: Record, changes: Record) -> Record:
@@ -86,9 +85,24 @@ def _decode(answer: dict[str, Any]) -> Record:
     """Return a server's copy, which is empty if it is missing or damaged."""
     try:
         copy = json.loads(base64.b64decode(answer["content"]))
-        return {subject: dict(values) for subject, values in copy.items()}
-    except (AttributeError, KeyError, TypeError, ValueError):
+        return dict(copy) if all(map(_is_well_formed, copy.values())) else {}
+    except (AttributeError, KeyError, RecursionError, TypeError, ValueError):
         return {}
+
+
+def _is_well_formed(values: dict[str, Any]) -> bool:
+    """Return whether the values that a deployment computes with have their types."""
+    withdrawn = values.get("withdrawn", [])
+    return (
+        isinstance(values.get("serial", 0), int)
+        and isinstance(withdrawn, list)
+        and all(isinstance(key, str) for key, _ in withdrawn)
+    )
+
+
+def _tenant(subject: str) -> str | None:
+    found = TENANT_OF_SUBJECT.match(subject)
+    return found[1] if found else None
 
 
 def _founded(record: Record) -> str:

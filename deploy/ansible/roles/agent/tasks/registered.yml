@@ -1,7 +1,7 @@
 ---
 - name: Check that the agent is registered
   vars:
-    agent_said: "{{ agent_status.stdout | default('', true) | from_json if agent_status.rc == 0 else {} }}"
+    agent_said: "{{ agent_status | wgmap.rollout.printed_status }}"
     # A suspended host cannot register, and one unpaid bill must not fail a playbook.
     agent_is_suspended: >-
       {{ agent_said.problems | default([]) | selectattr('what', 'search', '^this host is suspended') | list != [] }}

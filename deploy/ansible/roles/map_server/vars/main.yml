@@ -8,17 +8,18 @@ map_server_api: >-
      | combine(map_server_admin) if map_server_admin else {} }}
 map_server_api_url: "{{ [inventory_hostname] | wgmap.rollout.api_urls(hostvars) | first }}"
 
-# Without the key's file, a server goes on encrypting to the key that it or another server has.
+# Without the key's file, a server goes on encrypting to the key that it has, or else the members.
 map_server_backup_key_file: >-
   {{ backup_key | expanduser | realpath if backup_key | default('')
      else lookup('wgmap.rollout.operator_file', 'backup.key') }}
-map_server_backup_key_in_use: >-
-  {{ ([common_machine] + map_server_survey.results | default([]))
-     | map(attribute='server.settings.backup.encrypt_to', default='') | select | first | default('') }}
+map_server_backup_keys_in_use: >-
+  {{ [common_machine] | map(attribute='server.settings.backup.encrypt_to', default='') | select | list
+     or map_server_survey.results | default([]) | selectattr('server', 'defined') | selectattr('server.is_member')
+        | map(attribute='server.settings.backup.encrypt_to', default='') | select | unique(case_sensitive=true) | list }}
 map_server_backup_public_key: >-
   {{ map_server_backups_encrypt_to
      or (lookup('ansible.builtin.file', map_server_backup_key_file) | wgmap.rollout.public_key
-         if map_server_backup_key_file is file else map_server_backup_key_in_use) }}
+         if map_server_backup_key_file is file else map_server_backup_keys_in_use | first | default('')) }}
 
 map_server_mesh:
   port: "{{ map_server_mesh_port | int }}"

@@ -17,4 +17,4 @@
          and not (common_needs_package and 'wgmap-agent' in common_machine.packages and shared_gateway_is_enabled) }}
   vars:
     shared_gateway_is_well: >-
-      {{ shared_gateway_status.rc == 0 and (shared_gateway_status.stdout | from_json).problems == [] }}
+      {{ (shared_gateway_status | wgmap.rollout.printed_status).problems | default(none) == [] }}
