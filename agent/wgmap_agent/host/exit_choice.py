@@ -31,14 +31,17 @@ REFRESH_S = 300.0  # the same while it works
 log = Log("agent.exit")
 
 
-async def guard(config: AgentConfig) -> bool:
+async def guard(config: AgentConfig, *, keeps_existing: bool = False) -> bool:
     """Install the kill switch if an exit is chosen, and return whether one is. Raises WgmapError.
 
     This needs no interface, key or map server, so it can precede the network and the agent.
+    With ``keeps_existing``, nft does not run if the kernel has a kill switch already.
     """
     if not (config.agent.state_dir / EXIT_NODE).exists():
         return False
     async with open_kernel(desired.names(config), config.underlay.table) as kernel:
+        if keeps_existing and kernel.firewall.exit_guard.read_rules():
+            return True
         rules = await kernel.network.rules()
         underlay = await desired.read_underlay(config, kernel.network, (), rules)
         chains = exit_guard.chains(config, underlay.own_networks)

@@ -38,6 +38,9 @@ NotesByLink = dict[str, Note]  # by the name of a tenant's link
 class MachineTable(Rules):
     """The machine's nftables table, which ``fit`` reconciles. Methods block; raise NetworkError."""
 
+    # The supervisor's event loop waits for nft, and failovers with it. It repeats a failed ``fit``.
+    _timeouts_s = (3.0, 3.0)
+
     def __init__(self) -> None:
         """Open the sockets. ``close`` leaves the table in place."""
         super().__init__(NAME, MODULES)

@@ -8,7 +8,6 @@ import errno
 import re
 import subprocess
 from collections.abc import Iterable
-from contextlib import suppress
 from functools import partial
 
 from wgmap.net.errors import NetworkError, suppress_errno
@@ -28,11 +27,8 @@ _STATIC_MAP = re.compile(rf"^map (\w+) {{ (type [^;]+; size \d+;).* {_STATIC}$",
 _overdue: set["Rules"] = set()  # the tables for which nft runs again after a timeout
 
 
-class NftTimeoutError(NetworkError):
-    """Every attempt to run nft was ended after its time in NFT_TIMEOUTS_S."""
-
-    def __init__(self) -> None:
-        super().__init__(f"nft did not finish in {NFT_TIMEOUTS_S[-1]:g} s", errno.ETIMEDOUT)
+class NftUnfinishedError(NetworkError):
+    """Every attempt to run nft timed out or was killed, so the rules may well be valid."""
 
 
 def is_nft_overdue() -> bool:
@@ -64,6 +60,8 @@ def static_map(name: str, types: str, size: int, elements: Iterable[str]) -> str
 
 class Rules(TableOwner):
     """The rules of one nftables table, written by running nft. Methods raise NetworkError."""
+
+    _timeouts_s: tuple[float, ...] = NFT_TIMEOUTS_S  # of each attempt to run nft
 
     def __init__(
         self,
@@ -140,9 +138,14 @@ class Rules(TableOwner):
             named_map = f"map inet {self.name} {name}"
             flushes += f"add {named_map} {{ {definition} }}\nflush {named_map}\n"
         script = f"{flushes}{table} {{\n{text}\n}}\n"
-        # One failure may be a timeout or a lack of memory, and must not cost the sets' elements.
-        with suppress(NetworkError):
+        # One failure may be a lack of memory, and must not cost the sets' elements.
+        try:
             self._run_nft(script)
+        except NftUnfinishedError:
+            raise  # It has had all its attempts.
+        except NetworkError:
+            pass
+        else:
             return
         try:
             self._run_nft(script)
@@ -206,16 +209,18 @@ class Rules(TableOwner):
         return maps
 
     def _run_nft(self, script: str) -> None:
-        """Run an idempotent script, and repeat it with more time whenever nft is too slow."""
+        """Run an idempotent script, and repeat it whenever nft is too slow or is killed."""
+        *earlier_timeouts_s, last_timeout_s = self._timeouts_s
         try:
-            for timeout_s in NFT_TIMEOUTS_S:
-                with suppress(subprocess.TimeoutExpired):
-                    self._run_nft_once(script, timeout_s)
-                    return
-                _overdue.add(self)
+            for timeout_s in earlier_timeouts_s:
+                try:
+                    return self._run_nft_once(script, timeout_s)
+                except NftUnfinishedError as error:
+                    if error.errno == errno.ETIMEDOUT:
+                        _overdue.add(self)
+            return self._run_nft_once(script, last_timeout_s)
         finally:
             _overdue.discard(self)
-        raise NftTimeoutError
 
     def _run_nft_once(self, script: str, timeout_s: float) -> None:
         try:
@@ -223,6 +228,12 @@ class Rules(TableOwner):
             result = run(["nft", "-f", "-"], input=script)
         except OSError as error:
             raise NetworkError("nft, of the package nftables", error.errno or errno.EIO) from error
+        except subprocess.TimeoutExpired as error:
+            reason = f"nft did not finish in {timeout_s:g} s"
+            raise NftUnfinishedError(reason, errno.ETIMEDOUT) from error
+        if result.returncode < 0:
+            reason = f"nft was killed by signal {-result.returncode}, perhaps for lack of memory"
+            raise NftUnfinishedError(reason, errno.EINTR)
         if result.returncode:
             reason, _, _ = result.stderr.partition("\n")
             modules = f"which needs the kernel modules {self._modules}"

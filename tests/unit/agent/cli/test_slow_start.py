@@ -42,4 +42,4 @@ def test_the_guards_unit_outlasts_every_attempt_to_run_nft() -> None:
     """After its timeout, the network would come up without the kill switch."""
     unit = (UNITS / "wgmap-agent-guard.service").read_text()
     [timeout_s] = re.findall(r"(?m)^TimeoutStartSec=(\d+)$", unit)
-    assert int(timeout_s) > sum(NFT_TIMEOUTS_S)
+    assert int(timeout_s) > 2 * sum(NFT_TIMEOUTS_S)

@@ -35,7 +35,8 @@ from wgmap.errors import (
     first_error,
 )
 from wgmap.net.errors import NetworkError
-from wgmap.net.nftables.text_rules import NftTimeoutError
+from wgmap.net.nftables.text_rules import NftUnfinishedError
+from wgmap.wg.interface import PeerConfig
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.core.agent import Agent
 from wgmap_agent.core.context import Context
@@ -278,6 +279,42 @@ async def test_the_unit_is_ready_once_the_addresses_are_set_although_no_server_a
 
 
 @pytest.mark.usefixtures("alone")
+@pytest.mark.parametrize("has_rules", [True, False])
+async def test_a_restarted_agent_reads_input_or_closes_its_tunnels_while_nft_is_slow(
+    waiting: Service, monkeypatch: pytest.MonkeyPatch, has_rules: bool
+) -> None:
+    peer = PrivateKey.generate().public
+    data = AsyncMock()
+    nft_ends = asyncio.Event()
+
+    class Restarted(NoInterfaces):
+        async def open(self, stack: AsyncExitStack, _: object = None) -> None:
+            await super().open(stack)
+            if not nft_ends.is_set():
+                self._needs_first_rules = not has_rules
+                self._inherited_peers = [peer]
+                wireguard = AsyncMock(interfaces={Interface.DATA: data})
+                monkeypatch.setattr(self, "_wireguard", wireguard, raising=False)
+                monkeypatch.setattr(self._kernel, "apply", lambda _: nft_ends.wait())
+                self._kernel_sync.queue([StateChange(Kind.FIREWALL, "wgmap_test", None, "rules")])
+
+    monkeypatch.setattr(service, "Loop", Restarted)
+    monkeypatch.setattr("wgmap_agent.host.loop.is_nft_overdue", lambda: not nft_ends.is_set())
+    running = asyncio.create_task(waiting.run())
+    await eventually(
+        lambda: data.configure.called or bool(waiting.loop and waiting.loop._is_running)
+    )
+    first = waiting.running()
+    assert (first._is_running, first.is_applied) == (has_rules, False)
+    removals = [call.args[0].peers for call in data.configure.call_args_list]
+    assert removals == ([] if has_rules else [(PeerConfig(peer, remove=True),)])
+    nft_ends.set()
+    await eventually(lambda: first.is_applied and (waiting.loop is first) == has_rules)
+    waiting.stop()
+    await running
+
+
+@pytest.mark.usefixtures("alone")
 async def test_a_start_is_repeated_and_no_link_comes_up_until_nft_has_loaded_the_rules(
     waiting: Service, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -288,7 +325,7 @@ async def test_a_start_is_repeated_and_no_link_comes_up_until_nft_has_loaded_the
     async def apply(change: StateChange) -> None:
         attempted.append(change)
         if len(attempted) <= 2:
-            raise NftTimeoutError
+            raise NftUnfinishedError("nft did not finish", errno.ETIMEDOUT)
 
     class Booting(NoInterfaces):
         async def open(self, stack: AsyncExitStack, _: object = None) -> None:
@@ -320,6 +357,8 @@ async def test_a_slow_nft_is_a_problem_and_extends_the_start_timeout_but_not_for
     told = list[str]()
     monkeypatch.setattr(service, "notify", told.append)
     monkeypatch.setattr(service, "is_nft_overdue", lambda: is_overdue)
+    disconnect = AsyncMock()
+    monkeypatch.setattr(waiting.gateway, "disconnect_unless_running", disconnect)
     waiting._started_at -= age_s
     keeping = asyncio.create_task(waiting.run_housekeeping())
     await eventually(lambda: "WATCHDOG=1" in told)
@@ -327,6 +366,7 @@ async def test_a_slow_nft_is_a_problem_and_extends_the_start_timeout_but_not_for
     assert ("EXTEND_TIMEOUT_USEC=90000000" in told) == is_extended
     problems = [problem.what for problem in waiting.status().problems]
     assert problems == ([service.SLOW_NFT.what] if is_overdue else [])
+    assert disconnect.called == is_overdue
 
 
 @pytest.mark.usefixtures("alone")
@@ -376,7 +416,7 @@ async def test_a_stop_signal_is_obeyed_while_the_agent_installs_its_kill_switch(
     waiting: Service, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """No loop exists yet, and a second signal would be ignored."""
-    monkeypatch.setattr(exit_choice, "guard", AsyncMock(side_effect=lambda _: waiting.stop()))
+    monkeypatch.setattr(exit_choice, "guard", AsyncMock(side_effect=lambda _, **__: waiting.stop()))
     async with asyncio.timeout(TIMEOUT_S):
         await waiting.run()
 
@@ -655,3 +695,19 @@ async def test_a_status_notification_is_retried_if_the_socket_of_systemd_is_full
 
         await eventually(is_notified, "it is notified")
         keeping.cancel()
+
+
+@pytest.mark.parametrize("existing", ["rules", None])
+async def test_a_start_waits_for_nft_to_write_the_kill_switch_only_if_it_is_missing(
+    waiting: Service, monkeypatch: pytest.MonkeyPatch, existing: str | None
+) -> None:
+    (waiting.config.agent.state_dir / store.EXIT_NODE).touch()
+    table = MagicMock(read_rules=lambda: existing)
+    opened = MagicMock()
+    opened.__aenter__.return_value.firewall.exit_guard = table
+    monkeypatch.setattr(exit_choice, "open_kernel", lambda *_: opened)
+    monkeypatch.setattr(
+        desired, "read_underlay", AsyncMock(return_value=MagicMock(own_networks=()))
+    )
+    assert await exit_choice.guard(waiting.config, keeps_existing=True)
+    assert table.write_rules.called == (existing is None)

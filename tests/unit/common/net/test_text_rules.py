@@ -1,11 +1,12 @@
-"""How long nft may take. tests/e2e/agent/test_slow_nft.py has a real one that is slow."""
+"""How long and how often nft runs. tests/e2e/agent/test_slow_nft.py has a real one that is slow."""
 
 import subprocess
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
-from wgmap.net.nftables.text_rules import NFT_TIMEOUTS_S, NftTimeoutError, Rules, is_nft_overdue
+from wgmap.net.nftables.text_rules import NFT_TIMEOUTS_S, NftUnfinishedError, Rules, is_nft_overdue
 
 
 class SlowNft:
@@ -43,6 +44,25 @@ def test_a_slow_nft_runs_again_with_more_time(
 
 def test_an_nft_that_hangs_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(subprocess, "run", SlowNft(NFT_TIMEOUTS_S[-1] + 1))
-    with pytest.raises(NftTimeoutError, match="did not finish"):
+    with pytest.raises(NftUnfinishedError, match="did not finish"):
         run_nft()
     assert not is_nft_overdue()
+
+
+@pytest.mark.parametrize(
+    ("outcome", "message"),
+    [
+        (subprocess.TimeoutExpired("nft", 0), "did not finish"),
+        (subprocess.CompletedProcess("nft", -9, "", ""), "killed by signal 9"),
+    ],
+)
+def test_a_write_ends_after_one_series_of_unfinished_runs(
+    monkeypatch: pytest.MonkeyPatch, outcome: object, message: str
+) -> None:
+    run = Mock(side_effect=[outcome] * 10)
+    monkeypatch.setattr(subprocess, "run", run)
+    rules = Rules.__new__(Rules)
+    rules._table = "table inet test"
+    with pytest.raises(NftUnfinishedError, match=message):
+        rules._replace_rules("")
+    assert run.call_count == len(NFT_TIMEOUTS_S)
