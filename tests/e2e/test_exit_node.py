@@ -472,6 +472,7 @@ def test_a_policy_allows_one_port_of_the_internet(site: Site) -> None:
 
 
 def test_nothing_leaks_while_the_agent_is_killed_or_starts(site: Site) -> None:
+    assert source_seen(site.client, site.internet, WEB[0]) == ROUTER_UPLINK[0], "a tunnel is up"
     site.kill_client_agent()
     assert source_seen(site.client, site.internet, WEB[0]) == ROUTER_UPLINK[0]
     before = site.leaks()
