@@ -87,8 +87,13 @@ class Ledger:
     """A connection to the signer's SQLite database. All methods raise sqlite3.Error."""
 
     def __init__(self, path: Path | None = None) -> None:
-        """Open or create the ledger's database. Without a path, it is in memory."""
-        self.database = sqlite3.connect(path or ":memory:", isolation_level=None, timeout=60)
+        """Open or create the ledger's database. Without a path, it is in memory.
+
+        One in memory may be closed by a finalizer, which runs in any thread.
+        """
+        self.database = sqlite3.connect(
+            path or ":memory:", isolation_level=None, timeout=60, check_same_thread=path is not None
+        )
         try:
             is_complete = self._value("SELECT 1 FROM sqlite_master WHERE name = 'endings'")
             self.database.executescript(_PRAGMAS if is_complete else _PRAGMAS + _SCHEMA)

@@ -1,6 +1,7 @@
 """The privileges of the server's processes that face unauthenticated clients."""
 
 import asyncio
+import errno
 import os
 import re
 import socket
@@ -57,7 +58,11 @@ def memory(pid: int) -> Iterator[bytes]:
     regions = re.findall(r"(\w+)-(\w+) rw", Path(f"/proc/{pid}/maps").read_text())
     with Path(f"/proc/{pid}/mem").open("rb", buffering=0) as file:
         for start, end in regions:
-            yield os.pread(file.fileno(), int(end, 16) - int(start, 16), int(start, 16))
+            try:
+                yield os.pread(file.fileno(), int(end, 16) - int(start, 16), int(start, 16))
+            except OSError as error:
+                if error.errno != errno.EIO:  # EIO: the process has freed this region meanwhile.
+                    raise
 
 
 def has_a_key(server: Server, role: str) -> bool:
