@@ -128,8 +128,9 @@ def podman(lab: Lab) -> Iterator[Podman]:
     if HYBRID_CGROUPS.is_mount():
         assert os.getppid() == 1, "the run has no namespaces of its own"
         subprocess.run(("umount", HYBRID_CGROUPS), check=True)
-    # Podman limits the length of its paths, which those of pytest exceed.
-    with tempfile.TemporaryDirectory() as directory:
+    # Podman limits the length of its paths, which those of pytest exceed. After a container has
+    # ended, Podman's own clean-up may still be writing there.
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as directory:
         podman = Podman(Path(directory), lab.file.hosts[0].netns)
         podman.invitation.touch(mode=0o600)
         podman.invitation.write_text(lab.wgmap("invite", PEER))
