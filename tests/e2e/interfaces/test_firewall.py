@@ -390,6 +390,9 @@ async def test_a_tunnel_reaches_no_other_address_of_the_server(site: Site) -> No
     agent = await site.agent("a", "192.0.2")
     tunnel = site.bed.name("ta")
     site.server.ip("addr", "add", str(private), "dev", "lo", "nodad")
+    # Even without DAD, a kernel thread adds the address's local route only later.
+    local_routes = "ip", "-6", "route", "show", "table", "local", str(private)
+    wait_until(lambda: site.server.run(*local_routes), "the address has its route")
     key = str(site.spec.key.public)
     agent.namespace.run("wg", "set", tunnel, "peer", key, "allowed-ips", "::/0")
     agent.namespace.ip("route", "add", str(private), "dev", tunnel)
