@@ -1,5 +1,8 @@
 ---
 # Updates the list of servers and their certificates on the shared gateways and in the monitoring.
+- name: Set the common facts
+  import_playbook: facts.yml
+
 - name: Collect the API's certificates
   hosts: map_servers
   gather_facts: false
