@@ -24,7 +24,7 @@ def inventory(directory: Path, *modules: str) -> dict[str, Any]:
         "wgmap": WGMAP.format(asked=directory / "asked"),
         "install": 'exec /usr/bin/install "$@"',
     }
-    machine = MACHINE | {"server": {"settings": {"server": {"name": "ms3"}}}}
+    machine = MACHINE | {"server": {"is_member": True, "settings": {"server": {"name": "ms3"}}}}
     alive = fake_host(
         directory / "ms2", programs=programs, modules=("command", *modules), result=machine
     )
