@@ -119,6 +119,10 @@ def running_site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         client = Namespace(agent.netns)
         router = Namespace(host.netns)
         internet = bed.namespace("net")
+        # It has no route to the overlay, and must still show each packet that leaks to it. A
+        # namespace inherits the machine's reverse path filter, which is on in Ubuntu.
+        for kind in ("all", "default"):
+            internet.run("sysctl", "-qw", f"net.ipv4.conf.{kind}.rp_filter=0")
         office = bed.namespace("lan")
         for address in (*WEB, *PRIVATE):
             internet.ip("address", "add", address, "dev", "lo")
