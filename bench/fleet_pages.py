@@ -15,6 +15,7 @@ from bench.runner import Benchmark, Run
 from bench.samples import Sample, Target
 from wgmap.clock import now
 from wgmap.errors import WgmapError
+from wgmap.identifiers import PackedPrefix, PeerNumber, TenantId
 from wgmap_cluster.admin.api.root import AdminApi
 from wgmap_cluster.admin.http.server import AdminServer
 from wgmap_cluster.admin.replica import Replica
@@ -80,25 +81,29 @@ async def _ask_all(directory: Path, sizes: tuple[int, ...], rounds: int) -> list
 def _make_api(directory: Path, size: int) -> AdminApi:
     """Return an API whose fleet has ``size`` peers, of which two thirds are online."""
     replica = Replica(directory / "unused.sock")
-    presence = (Presence(number, number % 3 > 0, 0) for number in range(1, size + 1))
+    presence = (Presence(PeerNumber(number), number % 3 > 0, 0) for number in range(1, size + 1))
     replica.machine.put(1, (*_rows(size), *presence), begins=True, ends=True)
     config = ServerConfig(server=ServerSection(name="ms1", state_dir=directory))
     return AdminApi(config, replica.machine, replica, replica, replica.note)
 
 
 def _rows(size: int) -> Iterator[Row]:
-    yield Cluster(bytes(16), overlay=(bytes((10,)) + FIRST_ADDRESS.packed,), clock=CLOCK_S)
+    yield Cluster(
+        bytes(16), overlay=(PackedPrefix(bytes((10,)) + FIRST_ADDRESS.packed),), clock=CLOCK_S
+    )
     for tenant in range(1, TENANTS + 1):
-        yield Tenant(tenant, name=f"tenant-{tenant}")
+        yield Tenant(TenantId(tenant), name=f"tenant-{tenant}")
     locators = (Locator(IPv4Address("192.0.2.1").packed, 51820, 1, 100),)
     for number in range(1, size + 1):
         tenant = 1 + number % TENANTS
         prefix = host((FIRST_ADDRESS + number).packed)
         key = number.to_bytes(32)
         spec = PeerSpec((prefix,), tags=(f"customer=c{number}x", "basic" if number % 4 else "gold"))
-        yield Peer(number, f"cpe-{number}", key, b"\xfd" + key[-15:], tenant, spec)
-        yield Registration(number, 1, b"", 0.0, 60, key)
-        yield Mapping(tenant, prefix, number, key, locators, 60, 1)
+        yield Peer(
+            PeerNumber(number), f"cpe-{number}", key, b"\xfd" + key[-15:], TenantId(tenant), spec
+        )
+        yield Registration(PeerNumber(number), 1, b"", 0.0, 60, key)
+        yield Mapping(TenantId(tenant), prefix, PeerNumber(number), key, locators, 60, 1)
 
 
 async def _time_request(socket: Path, target: str) -> float:

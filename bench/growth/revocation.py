@@ -17,6 +17,7 @@ from bench.runner import Run
 from bench.samples import Sample
 from bench.support import fake_replica
 from wgmap.clock import now
+from wgmap.identifiers import DEFAULT_TENANT
 from wgmap.lisp import codec
 from wgmap.lisp.messages import LISP_PORT, MapNotify, MapReply
 from wgmap.net.udp import MAX_DATAGRAM, open_socket
@@ -70,7 +71,9 @@ async def _revoke_pairs(directory: Path, size: int, pairs: int) -> list[float]:
 
 
 def _revocation_rows(number: int, peer: Peer, mapping: Mapping) -> tuple[Row, ...]:
-    revocation = Revocation(number, peer.number, 0, peer.spec.prefixes, peer.control_key, peer.id)
+    revocation = Revocation(
+        number, peer.number, DEFAULT_TENANT, peer.spec.prefixes, peer.control_key, peer.id
+    )
     return replace(peer, revoked=True), tombstone(mapping), revocation
 
 

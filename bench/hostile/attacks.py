@@ -9,6 +9,7 @@ from functools import cache
 from ipaddress import IPv4Address, IPv4Network
 
 from wgmap.addresses import prefix_to_bytes
+from wgmap.identifiers import DEFAULT_TENANT, NO_PEER, PeerId, PeerNumber
 from wgmap.lisp import messages
 from wgmap.lisp.codec import encode
 from wgmap.lisp.messages import NOTIFIES, Eid, MapRegister, MapRequest, Record, RequestRecord
@@ -64,22 +65,48 @@ def rows(*, is_hostile_large: bool) -> tuple[Row, ...]:
 def _rows(*, is_hostile_large: bool) -> Iterator[Row]:
     control = prefix_to_bytes(ipaddress.ip_network("fd77:676d:6170::/64"))
     yield Cluster(bytes(16), control, (prefix_to_bytes(IPv4Network("10.0.0.0/8")),))
-    for peer in (HOSTILE, HONEST, ROUTER, *ONLINE, *OFFLINE):
+    for peer in map(PeerNumber, (HOSTILE, HONEST, ROUTER, *ONLINE, *OFFLINE)):
         packed = IPv4Address(address(peer)).packed
         subnet = prefix_to_bytes(host(peer).supernet(new_prefix=24))
-        yield Peer(peer, f"p{peer}", _key(peer)[::-1], packed, 0, PeerSpec((subnet,)), id=peer)
+        yield Peer(
+            peer,
+            f"p{peer}",
+            _key(peer)[::-1],
+            packed,
+            DEFAULT_TENANT,
+            PeerSpec((subnet,)),
+            id=PeerId(peer),
+        )
         is_large = peer == ROUTER or (peer == HOSTILE and is_hostile_large)
         ports = range(1, MAX_LOCATORS + 1 if is_large else 2)
         locators = tuple(Locator(packed, port, 1, 100) for port in ports)
         for index in range(MAX_PREFIXES if is_large else 1):
-            yield Mapping(0, prefix_to_bytes(host(peer, index)), peer, _key(peer), locators, 60, 1)
+            yield Mapping(
+                DEFAULT_TENANT,
+                prefix_to_bytes(host(peer, index)),
+                peer,
+                _key(peer),
+                locators,
+                60,
+                1,
+            )
     tunnel = IPv4Address(address(INVITED)).packed
     yield Invitation(
-        "i1", "{host}", 0, PeerSpec(), (_key(INVITED),), (tunnel,), 3600.0, 1000, replaces=0
+        "i1",
+        "{host}",
+        DEFAULT_TENANT,
+        PeerSpec(),
+        (_key(INVITED),),
+        (tunnel,),
+        3600.0,
+        1000,
+        replaces=NO_PEER,
     )
     for number in range(1, REVOCATIONS + 1):
-        peer = OFFLINE.stop + number
-        yield Revocation(number, peer, 0, (prefix_to_bytes(host(peer)),), _key(peer), peer)
+        peer = PeerNumber(OFFLINE.stop + number)
+        yield Revocation(
+            number, peer, DEFAULT_TENANT, (prefix_to_bytes(host(peer)),), _key(peer), PeerId(peer)
+        )
 
 
 def lookup(*peers: int, nonce: int = 1, refresh: bool = False, token: bytes = b"") -> bytes:

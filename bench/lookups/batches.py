@@ -25,6 +25,7 @@ from bench.support.unprotected_server import ENDPOINT, UnprotectedServer, child_
 from bench.support.usage import cpu_s
 from wgmap.addresses import IPNetwork, host_prefix
 from wgmap.cli.api_client import Client
+from wgmap.identifiers import TenantId
 from wgmap.protocol import devices, holding
 from wgmap.wg.keys import PublicKey
 from wgmap_chaos.lab.topology import CONTROL_PREFIX
@@ -143,6 +144,6 @@ def _enrol(admin_socket: Path, size: int) -> None:
                 "control_key": str(PublicKey(host.control_key)),
                 "allowed_endpoints": [hosts.PUBLIC_ADDRESSES],
             }
-            for host in map(partial(Host, tenant), range(hosts.HOSTS_PER_TENANT))
+            for host in map(partial(Host, TenantId(tenant)), range(hosts.HOSTS_PER_TENANT))
         ]
         client.change("POST", "/v1/imports", {"peers": peers})

@@ -13,6 +13,7 @@ from hashlib import sha256
 from ipaddress import IPv4Address, IPv6Address
 
 from wgmap.addresses import IPNetwork, control_address, host_prefix, prefix_to_bytes
+from wgmap.identifiers import PackedPrefix, PeerId, PeerNumber, TenantId
 from wgmap.lisp import codec
 from wgmap.lisp.messages import Eid, Locator, MapRegister, MapRequest, Record, RequestRecord
 from wgmap.lisp.sync_token import OF_REGISTRATION, SyncToken
@@ -41,7 +42,7 @@ def derive_key(label: str) -> bytes:
 class Host:
     """A host's keys and addresses, which all follow from its place in its tenant."""
 
-    tenant: int
+    tenant: TenantId
     index: int
 
     @property
@@ -104,19 +105,23 @@ def tenants(size: int) -> range:
 
 def all_hosts(size: int) -> list[Host]:
     """Return the hosts of a fleet, without the members of gateways."""
-    return [Host(tenant, index) for tenant in tenants(size) for index in range(HOSTS_PER_TENANT)]
+    return [
+        Host(TenantId(tenant), index)
+        for tenant in tenants(size)
+        for index in range(HOSTS_PER_TENANT)
+    ]
 
 
 def members(tenant: int) -> tuple[Host, Host]:
     """Return the holder and the standby of a tenant's gateway."""
-    return Host(tenant, HOSTS_PER_TENANT), Host(tenant, HOSTS_PER_TENANT + 1)
+    return Host(TenantId(tenant), HOSTS_PER_TENANT), Host(TenantId(tenant), HOSTS_PER_TENANT + 1)
 
 
 def random_pair(size: int, rng: random.Random) -> tuple[Host, Host]:
     """Return two hosts of one tenant."""
     tenant = rng.choice(tenants(size))
     first, second = rng.sample(range(HOSTS_PER_TENANT), 2)
-    return Host(tenant, first), Host(tenant, second)
+    return Host(TenantId(tenant), first), Host(TenantId(tenant), second)
 
 
 def rows(size: int) -> Iterator[row.Row]:
@@ -126,7 +131,7 @@ def rows(size: int) -> Iterator[row.Row]:
     yield row.SigningKey(1, derive_key("cluster"), b"", derive_key("secret"))
     yield from map(_server_row, range(1, 1 + SERVERS))
     for tenant in tenants(size):
-        yield row.Tenant(tenant, name=f"tenant{tenant}")
+        yield row.Tenant(TenantId(tenant), name=f"tenant{tenant}")
         yield from _gateway_rows(tenant)
     for host in all_hosts(size):
         yield from _host_rows(host)
@@ -145,11 +150,13 @@ def _server_row(number: int) -> row.Server:
 
 
 def _gateway_rows(tenant: int) -> Iterator[row.Row]:
-    number = Host(tenant, PEERS_PER_TENANT - 1).number
+    number = Host(TenantId(tenant), PEERS_PER_TENANT - 1).number
     pool = prefix_to_bytes(host_prefix(OVERLAY[0][-1]).supernet(new_prefix=24))
     gateway = GroupSpec(FIRST_PUBLIC_ADDRESS.packed, derive_key(f"gateway {tenant}"))
     spec = PeerSpec((pool,), as_group=gateway)
-    yield row.Peer(number, "gateway", b"", b"", tenant, spec, id=number)
+    yield row.Peer(
+        PeerNumber(number), "gateway", b"", b"", TenantId(tenant), spec, id=PeerId(number)
+    )
     holder, standby = members(tenant)
     yield from _host_rows(holder, group=number)
     yield from _host_rows(standby, group=number)
@@ -158,10 +165,18 @@ def _gateway_rows(tenant: int) -> Iterator[row.Row]:
 
 def _host_rows(host: Host, group: int = 0) -> Iterator[row.Row]:
     prefixes = tuple(map(prefix_to_bytes, host.prefixes))
-    spec = PeerSpec(prefixes, group=group)
+    spec = PeerSpec(prefixes, group=PeerNumber(group))
     address = host.control_address.packed
     number = host.number
-    yield row.Peer(number, host.name, host.control_key, address, host.tenant, spec, id=number)
+    yield row.Peer(
+        PeerNumber(number),
+        host.name,
+        host.control_key,
+        address,
+        host.tenant,
+        spec,
+        id=PeerId(number),
+    )
     for prefix in prefixes:
         yield _mapping_row(host, prefix)
 
@@ -169,4 +184,12 @@ def _host_rows(host: Host, group: int = 0) -> Iterator[row.Row]:
 def _mapping_row(host: Host, prefix: bytes) -> row.Mapping:
     public = FIRST_PUBLIC_ADDRESS + host.number
     locator = row.Locator(public.packed, FIRST_PORT, 1, 100, PRIVATE_ADDRESS.packed, is_proven=True)
-    return row.Mapping(host.tenant, prefix, host.number, host.data_key, (locator,), TTL_MINUTES, 1)
+    return row.Mapping(
+        host.tenant,
+        PackedPrefix(prefix),
+        PeerNumber(host.number),
+        host.data_key,
+        (locator,),
+        TTL_MINUTES,
+        1,
+    )

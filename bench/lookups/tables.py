@@ -7,6 +7,7 @@ from ipaddress import IPv4Address
 from pathlib import Path
 
 from wgmap.addresses import prefix_to_bytes
+from wgmap.identifiers import DEFAULT_TENANT, PackedPrefix, PeerId, PeerNumber
 from wgmap.lisp.codec import encode
 from wgmap.lisp.messages import Eid, MapRequest, RequestRecord
 from wgmap_cluster.responder.answers import encode_mapping
@@ -34,16 +35,26 @@ def rows(mappings: int, *, with_keys: bool) -> Iterator[Row]:
         yield mapping
 
 
-def _peer(number: int, name: str, address: IPv4Address, *prefixes: bytes) -> Peer:
+def _peer(number: int, name: str, address: IPv4Address, *prefixes: PackedPrefix) -> Peer:
     key = name.encode().ljust(32, b".")
-    return Peer(number, name, key, address.packed, 0, PeerSpec(prefixes), id=number)
+    return Peer(
+        PeerNumber(number),
+        name,
+        key,
+        address.packed,
+        DEFAULT_TENANT,
+        PeerSpec(prefixes),
+        id=PeerId(number),
+    )
 
 
 def _mapping(number: int, *, with_key: bool) -> Mapping:
     prefix = prefix_to_bytes(ipaddress.IPv4Network(int(FIRST_EID) + number))
     locator = Locator((FIRST_RLOC + number).packed, 51820, 1, 100)
     data_key = _key(number) if with_key else b""
-    return Mapping(0, prefix, number + 1, data_key, (locator,), TTL_MINUTES, 1)
+    return Mapping(
+        DEFAULT_TENANT, prefix, PeerNumber(number + 1), data_key, (locator,), TTL_MINUTES, 1
+    )
 
 
 def _key(number: int) -> bytes:
@@ -57,7 +68,9 @@ def write_records(path: Path, mappings: int, *, with_keys: bool) -> None:
     """
     marker = 0x5A5A5A  # The fields made from this number occur only once in the record.
     template = encode_mapping(
-        _mapping(marker, with_key=with_keys), peer_id=int(with_keys), peer_name=f"p{mappings - 1}"
+        _mapping(marker, with_key=with_keys),
+        peer_id=PeerId(int(with_keys)),
+        peer_name=f"p{mappings - 1}",
     )
     record = bytearray(template)
     eid_at = record.index((FIRST_EID + marker).packed)

@@ -6,6 +6,7 @@ from hashlib import sha256
 from msgspec.structs import replace
 
 from bench.lookups import tables
+from wgmap.identifiers import DEFAULT_TENANT
 from wgmap_chaos.workloads.policies import rule
 from wgmap_cluster.policy import file
 from wgmap_cluster.state.rows import POLICY_CHUNK_BYTES, Peer, Policy, PolicyPiece, Row
@@ -41,7 +42,7 @@ def policy_rows(text: str) -> list[Row]:
     data = file.parse(text).document.encode()
     digest = sha256(data).digest()
     chunks = (
-        PolicyPiece(0, digest, number, data[start : start + POLICY_CHUNK_BYTES])
+        PolicyPiece(DEFAULT_TENANT, digest, number, data[start : start + POLICY_CHUNK_BYTES])
         for number, start in enumerate(range(0, len(data), POLICY_CHUNK_BYTES))
     )
-    return [*chunks, Policy(0, digest, "", "bench")]
+    return [*chunks, Policy(DEFAULT_TENANT, digest, "", "bench")]

@@ -29,6 +29,7 @@ from wgmap.config import (
     explained,
 )
 from wgmap.errors import ConfigError
+from wgmap.identifiers import TenantId
 from wgmap.lisp.messages import LISP_PORT
 
 CONTROL_PORT = 51822
@@ -225,7 +226,7 @@ class OidcRole(DocumentedSection):
     """The role that a matching user gets, as for an API token."""
     tenant: NameField | None = None
     """Name of the only tenant that the person sees; absent: the whole cluster."""
-    instance_id: int | None = Field(default=None, ge=0, lt=1 << 32)
+    instance_id: TenantId | None = Field(default=None, ge=0, lt=1 << 32)
     """That tenant's instance ID, as in `wgmap tenant show`; required with `tenant`. It keeps the
     entry from opening a later tenant of the same name."""
 

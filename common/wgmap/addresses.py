@@ -8,6 +8,8 @@ from functools import lru_cache
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from typing import NamedTuple, Self, TypeAlias
 
+from wgmap.identifiers import DEFAULT_TENANT, PackedPrefix, TenantId
+
 IPAddress: TypeAlias = IPv4Address | IPv6Address
 IPNetwork: TypeAlias = IPv4Network | IPv6Network
 
@@ -153,9 +155,9 @@ def parse_network(text: str) -> IPNetwork:
     return ipaddress.ip_network(text)
 
 
-def prefix_to_bytes(prefix: IPNetwork) -> bytes:
+def prefix_to_bytes(prefix: IPNetwork) -> PackedPrefix:
     """Encode a prefix as one byte of length and the packed address: 5 or 17 bytes in all."""
-    return bytes((prefix.prefixlen,)) + prefix.network_address.packed
+    return PackedPrefix(bytes((prefix.prefixlen,)) + prefix.network_address.packed)
 
 
 def prefix_from_bytes(data: bytes) -> IPNetwork:
@@ -193,7 +195,7 @@ def relay_range(server_key: bytes) -> IPv6Network:
 
 
 @lru_cache(1024)
-def relay_prefix(server_key: bytes, tenant: int = 0) -> IPv6Network:
+def relay_prefix(server_key: bytes, tenant: TenantId = DEFAULT_TENANT) -> IPv6Network:
     """Return the IPv6 /64 with the addresses at which a map server relays one tenant's traffic.
 
     It is derived from the server's public control key. Bytes 4 to 7 differ between any two tenants,
@@ -204,7 +206,9 @@ def relay_prefix(server_key: bytes, tenant: int = 0) -> IPv6Network:
     return IPv6Network((network.to_bytes(8) + bytes(8), 64))
 
 
-def relay_address(server_key: bytes, control_address: IPv6Address, tenant: int = 0) -> IPv6Address:
+def relay_address(
+    server_key: bytes, control_address: IPv6Address, tenant: TenantId = DEFAULT_TENANT
+) -> IPv6Address:
     """Return the address at which a map server relays to the agent with this control address.
 
     Any agent can compute it, so nothing is allocated.

@@ -15,6 +15,7 @@ from support.builders.raft_cluster import found_together, loopback_members
 from support.waiting import TIMEOUT_S, eventually
 from wgmap.addresses import prefix_from_bytes
 from wgmap.errors import ChangedError, UnavailableError
+from wgmap.identifiers import DEFAULT_TENANT
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin.api.peers import Enrolment, Import, PeerChange
 from wgmap_cluster.admin.api.root import AdminApi
@@ -191,7 +192,7 @@ async def test_a_restore_survives_the_death_of_the_leader(trio: Trio, other: Tri
     await other.agree()
     state = other.machines[via].state
     assert state.names == trio.machines[await trio.leader()].state.names
-    assert state.peers[state.names[0]["p7"]].revoked
+    assert state.peers[state.names[DEFAULT_TENANT]["p7"]].revoked
     rows = list(other.apis[await other.leader()].audit_trail.list_audit(limit=1))
     assert [(row["action"], row["server"]) for row in rows] == [("restore", via)]
 

@@ -12,6 +12,7 @@ from support.builders.policies import policy_commands, rule
 from support.builders.state_machine import ORIGIN
 from support.sim.agents.network import ALWAYS, Fault
 from support.sim.agents.site import CHANGE_S, HINT_S, OTHER_RULES, WEB, Site
+from wgmap.identifiers import DEFAULT_TENANT
 from wgmap.protocol.devices import DeviceQuery, PairQuery, decode_to_server
 from wgmap_agent.gateway import client as server_client
 from wgmap_agent.gateway.core import MIN_HINT_INTERVAL_S
@@ -123,11 +124,11 @@ def test_a_revoked_device_is_cut_off_for_good() -> None:
 def test_the_devices_of_a_suspended_tenant_are_cut_off() -> None:
     site = Site()
     assert site.reaches(site.phone, site.first)  # The way there needs no tunnel between hosts.
-    site.change(SuspendTenant(0, True, ORIGIN))
+    site.change(SuspendTenant(DEFAULT_TENANT, True, ORIGIN))
     assert not site.first.devices.peers
     assert not site.second.devices.peers
     assert not site.reaches(site.phone, site.first)
-    site.change(SuspendTenant(0, False, ORIGIN))
+    site.change(SuspendTenant(DEFAULT_TENANT, False, ORIGIN))
     # WireGuard starts a handshake 15 s after a packet that got no answer.
     assert site.time_outage(site.phone, site.server, 20) < 15
 

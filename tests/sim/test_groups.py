@@ -8,6 +8,7 @@ from support.builders import groups
 from support.sim.agents.host import Host
 from support.sim.agents.lab import Lab
 from support.sim.agents.network import Fault
+from wgmap.identifiers import PeerNumber
 from wgmap.protocol.holding import Claim, Heartbeat, encode
 from wgmap_agent.core.prefixes import is_within
 from wgmap_agent.core.types import ExitChoice
@@ -19,7 +20,7 @@ pytestmark = pytest.mark.pairwise
 
 LAN = ip_network("10.66.200.0/24")
 PRINTER = ip_address("10.66.200.7")
-GROUP = 1  # its peer number
+GROUP = PeerNumber(1)  # its peer number
 
 
 class Pair(Lab):

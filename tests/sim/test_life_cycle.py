@@ -7,6 +7,7 @@ import pytest
 from support.builders.state_machine import ORIGIN
 from support.sim.agents.host import Host
 from support.sim.agents.lab import Lab
+from wgmap.identifiers import DEFAULT_TENANT
 from wgmap_agent.assignment.assignments import SUSPENDED
 from wgmap_cluster.state.commands import DeletePeer, Done, SetSuspended
 
@@ -35,9 +36,9 @@ def assert_cut_off(lab: Lab, alice: Host, bob: Host) -> None:
 def test_a_suspended_peer_is_cut_off_and_reached_again_when_it_is_resumed() -> None:
     lab = start_with_tunnel()
     alice, bob = lab.hosts
-    assert lab.apply(SetSuspended("a2", 0, True, ORIGIN)) == Done(1)
+    assert lab.apply(SetSuspended("a2", DEFAULT_TENANT, True, ORIGIN)) == Done(1)
     assert_cut_off(lab, alice, bob)
-    assert lab.apply(SetSuspended("a2", 0, False, ORIGIN)) == Done(1)
+    assert lab.apply(SetSuspended("a2", DEFAULT_TENANT, False, ORIGIN)) == Done(1)
     lab.wait_until(lambda: 2 in lab.state.peer_mappings, RENEWAL_S)
     lab.run(0.1)
     assert lab.time_ping(alice, bob) < 0.5, lab.trace()
@@ -52,14 +53,14 @@ def test_a_stateful_firewall_delays_no_revocation(timeout_s: int) -> None:
     alice.firewall_timeout_s = timeout_s
     lab.run(75)  # Alice has nothing to ask.
     assert bob.data_key in alice.data.peers
-    assert lab.apply(SetSuspended("a2", 0, True, ORIGIN)) == Done(1)
+    assert lab.apply(SetSuspended("a2", DEFAULT_TENANT, True, ORIGIN)) == Done(1)
     assert_cut_off(lab, alice, bob)
 
 
 def test_the_address_of_a_deleted_peer_leads_to_its_next_owner() -> None:
     lab = start_with_tunnel()
     alice, bob = lab.hosts
-    assert lab.apply(DeletePeer("a2", 0, ORIGIN)) == Done(1)
+    assert lab.apply(DeletePeer("a2", DEFAULT_TENANT, ORIGIN)) == Done(1)
     assert_cut_off(lab, alice, bob)
     carol = lab.start_host(3, f"{bob.eid}/32")
     lab.run(3)
@@ -83,11 +84,11 @@ def test_a_new_address_is_reached_although_it_was_unknown_a_moment_ago() -> None
 def test_a_suspended_host_closes_its_tunnels_reports_why_and_reconnects_when_resumed() -> None:
     lab = start_with_tunnel(bob_follows=True)
     alice, bob = lab.hosts
-    lab.apply(SetSuspended("a2", 0, True, ORIGIN))
+    lab.apply(SetSuspended("a2", DEFAULT_TENANT, True, ORIGIN))
     lab.run(0.1)
     assert not bob.data.peers
     assert SUSPENDED in [problem.what for problem in bob.status().problems]
-    lab.apply(SetSuspended("a2", 0, False, ORIGIN))
+    lab.apply(SetSuspended("a2", DEFAULT_TENANT, False, ORIGIN))
     lab.run(1)
     assert not bob.status().problems
     assert lab.time_ping(alice, bob) < 0.5, lab.trace()

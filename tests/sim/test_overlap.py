@@ -17,6 +17,7 @@ from hypothesis import strategies as st
 from support.builders import state_machine
 from support.sim.agents.lab import Lab
 from wgmap.addresses import prefix_from_bytes
+from wgmap.identifiers import DEFAULT_TENANT, PackedPrefix
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.state.commands import Done
 
@@ -70,7 +71,7 @@ class Overlay:
 
     def served(self, address: IPv4Address) -> str | None:
         """Return the key of the peer that owns an address according to the tables."""
-        mapping = self.lab.state.match((0, b"\x20" + address.packed))
+        mapping = self.lab.state.match((DEFAULT_TENANT, PackedPrefix(b"\x20" + address.packed)))
         return None if mapping is None else str(PublicKey(mapping.data_key))
 
     def held(self, address: IPv4Address) -> str | None:

@@ -5,6 +5,7 @@ import pytest
 from support.builders.state_machine import ORIGIN
 from support.sim.agents.device import POOL
 from support.sim.agents.lab import Lab
+from wgmap.identifiers import DEFAULT_TENANT
 from wgmap_cluster.replica.expiry import TICK_S, LeaderClock
 from wgmap_cluster.replica.presence import PresenceJudge
 from wgmap_cluster.state.commands import DeletePeer, Expire
@@ -46,7 +47,7 @@ class Leader:
         for host in self._lab.hosts:
             received = server.wireguard.peers[host.control.key].rx_bytes
             if received != self._received.get(host.name, 0):
-                server.heard.add([self._lab.state.names[0][host.name]], self._lab.now)
+                server.heard.add([self._lab.state.names[DEFAULT_TENANT][host.name]], self._lab.now)
             self._received[host.name] = received
 
 

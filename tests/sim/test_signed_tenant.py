@@ -11,6 +11,7 @@ from support.lanes import slow
 from support.sim.agents.device import POOL
 from support.sim.agents.host import Host
 from support.sim.agents.lab import ROUNDING_S, Lab
+from wgmap.identifiers import DEFAULT_TENANT
 from wgmap_agent.core.agent import SAVE_INTERVAL_S
 from wgmap_agent.core.types import ExitChoice
 from wgmap_agent.host.names import certified
@@ -207,8 +208,10 @@ def test_a_suspension_needs_no_signer_and_may_span_renewals(lab: Lab, subject: s
     alice, bob = start_pair(lab)
 
     def set_suspended(*, is_suspended: bool) -> None:
-        of_host = SetSuspended(bob.name, 0, is_suspended, ORIGIN)
-        lab.commit(of_host if subject == "host" else SuspendTenant(0, is_suspended, ORIGIN))
+        of_host = SetSuspended(bob.name, DEFAULT_TENANT, is_suspended, ORIGIN)
+        lab.commit(
+            of_host if subject == "host" else SuspendTenant(DEFAULT_TENANT, is_suspended, ORIGIN)
+        )
         lab.run(1)
 
     lab.time_ping(alice, bob)

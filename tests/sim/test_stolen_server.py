@@ -18,6 +18,7 @@ from support.sim.agents.device import POOL, Device
 from support.sim.agents.lab import Lab
 from support.sim.agents.signing import FENCE
 from support.sim.agents.thief import Forgery, Thief, self_signed
+from wgmap.identifiers import DEFAULT_TENANT, PeerId
 from wgmap.protocol.trust import Kind, Reason, UntrustedError
 from wgmap_agent.host.names import certified
 from wgmap_cluster.state.commands import Command, DeletePeer, Done, NewPeer
@@ -61,7 +62,7 @@ class Site(Lab):
     def replace_bob(self, name: str, **settings: Any) -> None:
         """Delete Bob at the servers, and give another peer his certificate and some settings."""
         settings["certificate"] = self.spec(self.bob.name).certificate
-        self.tamper(DeletePeer(self.bob.name, 0, ORIGIN))
+        self.tamper(DeletePeer(self.bob.name, DEFAULT_TENANT, ORIGIN))
         self.tamper(state_machine.set_peer(self.driver.machine, name, **settings))
 
     def renew_twice(self) -> None:
@@ -132,8 +133,8 @@ def test_a_certificate_with_a_victims_peer_id_hijacks_only_an_unsigned_tenants_t
 
 def test_an_attacker_can_enrol_a_host_with_a_victims_address_only_if_unsigned(site: Site) -> None:
     spec = site.spec(site.bob.name)
-    site.tamper(DeletePeer(site.bob.name, 0, ORIGIN))
-    site.tamper(groups.add(NewPeer("a4", 0, spec, state_machine.key(4))))
+    site.tamper(DeletePeer(site.bob.name, DEFAULT_TENANT, ORIGIN))
+    site.tamper(groups.add(NewPeer("a4", DEFAULT_TENANT, spec, state_machine.key(4))))
     intruder = site.start_host(4)
     site.run(3)
     assert intruder.prefixes == site.bob.prefixes
@@ -191,8 +192,8 @@ def test_an_attacker_can_add_a_device_with_a_victims_address_only_if_unsigned(
         site.spec(stolen.name), prefixes=(address,), certificate=certificates[origin]
     )
     for device in (victim, stolen):
-        site.tamper(DeletePeer(device.name, 0, ORIGIN))
-    site.tamper(groups.add(NewPeer(phone.name, 0, spec)))
+        site.tamper(DeletePeer(device.name, DEFAULT_TENANT, ORIGIN))
+    site.tamper(groups.add(NewPeer(phone.name, DEFAULT_TENANT, spec)))
     phone.up()
     forged = phone.app.ping(site.bob.eid)
     site.run(1)
@@ -208,11 +209,11 @@ def test_a_deleted_hosts_certificate_is_rejected_after_the_second_renewal(
 ) -> None:
     thief = Thief(site, site.mallory)
     site.mallory.power_off()
-    site.apply(DeletePeer(site.mallory.name, 0, ORIGIN))
+    site.apply(DeletePeer(site.mallory.name, DEFAULT_TENANT, ORIGIN))
     for _ in range(renewals):
         site.renew()
         site.run(1)
-    thief.call(site.alice, replace(thief.stolen, peer_id=77), site.mallory.eid)
+    thief.call(site.alice, replace(thief.stolen, peer_id=PeerId(77)), site.mallory.eid)
     site.after(1, site.alice.app.ping, site.mallory.eid)
     site.run(2)
     is_ended = site.is_signed and renewals == 2
@@ -227,7 +228,7 @@ def test_renewals_close_the_tunnels_whose_deletion_the_servers_conceal(site: Sit
     for node in (site.mallory, phone):
         site.time_ping(node, site.alice)
         if site.signing:
-            site.signing.sign(DeletePeer(node.name, 0, ORIGIN))
+            site.signing.sign(DeletePeer(node.name, DEFAULT_TENANT, ORIGIN))
     site.run(1)
     site.renew_twice()
     pings = [node.app.ping(site.alice.eid) for node in (site.mallory, phone)]

@@ -6,10 +6,11 @@ from support.builders.policies import policy_commands, rule
 from support.builders.state_machine import ORIGIN
 from support.sim.agents.lab import Lab, start_lab
 from support.sim.agents.network import ALWAYS, Fault
+from wgmap.identifiers import DEFAULT_TENANT, PeerNumber
 from wgmap_cluster.state.commands import Expire, SuspendTenant
 
-SUSPEND = SuspendTenant(0, True, ORIGIN)
-RESUME = SuspendTenant(0, False, ORIGIN)
+SUSPEND = SuspendTenant(DEFAULT_TENANT, True, ORIGIN)
+RESUME = SuspendTenant(DEFAULT_TENANT, False, ORIGIN)
 
 
 @pytest.fixture
@@ -43,7 +44,7 @@ def test_tunnels_close_at_a_tenants_suspension_and_return_when_it_is_resumed(
     lab.run(0.1)
     assert count_tunnels(lab) == [0, 0], lab.trace()
     assert_no_traffic(lab)
-    lab.apply(Expire(duration_s, (1, 2)))
+    lab.apply(Expire(duration_s, (PeerNumber(1), PeerNumber(2))))
     lab.apply(RESUME)
     lab.run(0.2)
     assert lab.time_ping(alice, bob) < 0.5, lab.trace()

@@ -10,6 +10,7 @@ from typing import NamedTuple, TypeAlias
 
 from support.fakes.reflector import reflect
 from wgmap.addresses import Endpoint, HostPort, IPAddress, IPNetwork
+from wgmap.identifiers import PeerId, TenantId
 from wgmap.lisp import codec
 from wgmap.lisp.messages import (
     Action,
@@ -66,7 +67,7 @@ def info(number: int) -> ServerInfo:
 
 SERVERS = (info(1), info(2), info(3))
 IDENTITY = Identity(
-    tenant=7,
+    tenant=TenantId(7),
     prefixes=(net("10.66.1.0/24"), net("fd66::1/128")),
     overlay=(net("10.66.0.0/16"), net("fd66::/64")),
     control_address=IPv6Address("fd77:676d:6170::aa"),
@@ -89,15 +90,15 @@ def record(prefix: str = "10.66.2.1/32", *locators: Locator, **fields: object) -
     return Record(Eid(net(prefix), 7), locators, **values)  # type: ignore[arg-type]
 
 
-def id_of(key: bytes) -> int:
+def id_of(key: bytes) -> PeerId:
     """Return the peer ID that ``record`` gives to the peer with a key."""
-    return 1 + int.from_bytes(key[:7])
+    return PeerId(1 + int.from_bytes(key[:7]))
 
 
 def revocation(key: bytes = LOW_KEY) -> Record:
     """Return the record that revokes the peer with a key."""
     action = Action.AUTHENTICATION_FAILURE
-    return Record(Eid(TARGET, 7), (), 0, action, authoritative=True, peer_id=id_of(key))
+    return Record(Eid(TARGET, TenantId(7)), (), 0, action, authoritative=True, peer_id=id_of(key))
 
 
 class Sent(NamedTuple):

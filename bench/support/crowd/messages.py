@@ -8,6 +8,7 @@ from ipaddress import IPv4Address, IPv6Address, IPv6Network
 
 from bench.support.clients.members import OVERLAY, PORT, Member
 from wgmap.addresses import Endpoint, IPNetwork, host_prefix
+from wgmap.identifiers import TenantId
 from wgmap.lisp import codec
 from wgmap.lisp.messages import Eid, Locator, MapRegister, MapRequest, Record, RequestRecord
 from wgmap.lisp.sync_token import UNKNOWN, SyncToken
@@ -73,15 +74,15 @@ class Host:
 
 @cache
 def _request_for_servers(tenant: int, prefix: IPNetwork) -> bytes:
-    records = (RequestRecord(Eid(prefix, tenant)),)
-    source = Eid(host_prefix(_EID6), tenant)
+    records = (RequestRecord(Eid(prefix, TenantId(tenant))),)
+    source = Eid(host_prefix(_EID6), TenantId(tenant))
     return codec.encode(MapRequest(0, (_CONTROL,), records, source, xtr=_TOKEN))
 
 
 @cache
 def _request_for_peer(tenant: int) -> bytes:
-    records = (RequestRecord(Eid(host_prefix(_PEER), tenant)),)
-    source = Eid(host_prefix(_EID4), tenant)
+    records = (RequestRecord(Eid(host_prefix(_PEER), TenantId(tenant))),)
+    source = Eid(host_prefix(_EID4), TenantId(tenant))
     return codec.encode(MapRequest(0, (_CONTROL,), records, source, xtr=_TOKEN))
 
 
@@ -91,7 +92,8 @@ def _map_register(tenant: int, *, has_proof: bool) -> bytes:
     key = PublicKey(2 * _EID6.packed)
     locator = Locator(_ADDRESS, PORT, key, local=True, private_address=PRIVATE_ADDRESS)
     records = tuple(
-        Record(Eid(host_prefix(eid), tenant), (locator,), TTL_MINUTES) for eid in (_EID4, _EID6)
+        Record(Eid(host_prefix(eid), TenantId(tenant)), (locator,), TTL_MINUTES)
+        for eid in (_EID4, _EID6)
     )
     authentication = as_authentication([_PROOF] if has_proof else [])
     return codec.encode(MapRegister(0, records, authentication, xtr=_TOKEN))

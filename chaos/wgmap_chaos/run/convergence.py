@@ -8,6 +8,7 @@ from ipaddress import ip_network
 from typing import Any, TypeAlias
 
 from wgmap.clock import now
+from wgmap.identifiers import TenantId
 from wgmap_chaos.history.file import Recorder
 from wgmap_chaos.history.records import CONVERGENCE, Attempt, Call, Final, Op, Record, Resets
 from wgmap_chaos.lab.lab import Lab
@@ -117,7 +118,7 @@ def _resets_alone(lab: Lab, peers: Sequence[Any]) -> dict[str, int]:
 
 async def record_final_state(
     lab: Lab,
-    askers: Mapping[int, SimulatedClient],
+    askers: Mapping[TenantId, SimulatedClient],
     targets: Sequence[Identity],
     record: Callable[[Record], None],
 ) -> None:
@@ -151,7 +152,7 @@ async def _digests_at_one_index(lab: Lab) -> list[Any] | None:
 
 async def _registration_numbers(
     server: str,
-    askers: Mapping[int, SimulatedClient],
+    askers: Mapping[TenantId, SimulatedClient],
     targets: Sequence[Identity],
     record: Callable[[Record], None],
 ) -> dict[str, int]:

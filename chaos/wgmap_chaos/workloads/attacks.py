@@ -11,6 +11,7 @@ from ipaddress import IPv6Address, ip_address, ip_network
 from typing import NamedTuple, TypeVar
 
 from wgmap.addresses import Endpoint, IPAddress, IPNetwork, host_prefix
+from wgmap.identifiers import PeerId
 from wgmap.lisp.codec import encode
 from wgmap.lisp.messages import (
     BEGINS,
@@ -261,7 +262,9 @@ class Attacker:
         seen = [other.peer_id for message in self._notifications for other in message.records[:1]]
         peer_id = self._pick((*seen, 1, (1 << 64) - 1))
         version = self._pick((1, 2048, 4095))
-        return replace(record, peer_id=peer_id, version=version, authoritative=True, partial=True)
+        return replace(
+            record, peer_id=PeerId(peer_id), version=version, authoritative=True, partial=True
+        )
 
     def _token(self) -> XtrId | None:
         if not self._number(3):

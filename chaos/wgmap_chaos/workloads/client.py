@@ -18,6 +18,7 @@ from typing import TypeAlias
 
 from wgmap.addresses import IPAddress, IPNetwork, control_address, host_prefix
 from wgmap.clock import now
+from wgmap.identifiers import DEFAULT_TENANT, TenantId
 from wgmap.lisp.messages import (
     NOTIFIES,
     CodecError,
@@ -51,7 +52,7 @@ class Identity:
     eid: IPAddress
     underlay: IPAddress  # the address that it registers
     key: PrivateKey = field(default_factory=PrivateKey.generate)
-    tenant: int = 0
+    tenant: TenantId = DEFAULT_TENANT
 
     @property
     def control(self) -> IPv6Address:

@@ -8,6 +8,7 @@ from random import Random
 from typing import Any
 
 from wgmap.clock import now
+from wgmap.identifiers import TenantId
 from wgmap_chaos.history.records import Call, Op
 from wgmap_chaos.workloads.background import Pace
 from wgmap_chaos.workloads.client import Identity, SimulatedClient
@@ -36,7 +37,7 @@ def identity(number: int, tenants: Sequence[int]) -> Identity:
     """Return a new client's identity. Tenants are assigned round robin, and reuse the same EIDs."""
     offset, turn = divmod(number, len(tenants))
     underlay = FIRST_UNDERLAY + number % 200
-    return Identity(f"l{number}", FIRST_EID + offset, underlay, tenant=tenants[turn])
+    return Identity(f"l{number}", FIRST_EID + offset, underlay, tenant=TenantId(tenants[turn]))
 
 
 class Fleet:

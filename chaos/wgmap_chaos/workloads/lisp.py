@@ -10,6 +10,7 @@ from ipaddress import IPv6Address
 from typing import NamedTuple
 
 from wgmap.addresses import IPAddress, IPNetwork, host_prefix
+from wgmap.identifiers import TenantId
 from wgmap.lisp.codec import TYPE_MAP_NOTIFY, decode, encode
 from wgmap.lisp.messages import (
     Authentication,
@@ -65,7 +66,9 @@ class LispClient:
         proofs: Iterable[Proof] = (),
     ) -> bytes:
         """Return a Map-Register that maps every prefix to the same locators."""
-        records = (Record(Eid(prefix, tenant), (*locators,), TTL_MINUTES) for prefix in prefixes)
+        records = (
+            Record(Eid(prefix, TenantId(tenant)), (*locators,), TTL_MINUTES) for prefix in prefixes
+        )
         return encode(MapRegister(nonce, tuple(records), as_authentication(proofs)))
 
     def lookup(
@@ -73,7 +76,7 @@ class LispClient:
     ) -> tuple[int, bytes]:
         """Return a new nonce and a Map-Request; ``refresh`` asks for a linearizable read."""
         nonce = next(self._nonces)
-        record = RequestRecord(Eid(host_prefix(eid), tenant), subscribe=subscribe)
+        record = RequestRecord(Eid(host_prefix(eid), TenantId(tenant)), subscribe=subscribe)
         return nonce, encode(MapRequest(nonce, (self._address,), (record,), smr_invoked=refresh))
 
     def receive(self, data: bytes) -> Notification | MapReply | MapNotify | None:

@@ -11,6 +11,7 @@ from typing import NamedTuple
 import msgspec
 
 from wgmap.errors import GoneError
+from wgmap.identifiers import TenantId
 from wgmap_cluster.state import events
 from wgmap_cluster.state.rows import Event
 from wgmap_cluster.state.state import State
@@ -23,7 +24,7 @@ class Feed(NamedTuple):
     """The events of a tenant, or with None those of the whole cluster."""
 
     state: State
-    tenant: int | None
+    tenant: TenantId | None
 
     def position(self, event: Event | None) -> str:
         """Return the cursor from which a client resumes after an event; None is an empty feed."""

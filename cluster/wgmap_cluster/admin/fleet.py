@@ -22,6 +22,7 @@ from itertools import islice, product
 from operator import attrgetter
 from typing import Literal, NamedTuple, NoReturn, TypeAlias
 
+from wgmap.identifiers import DEFAULT_TENANT, NO_PEER, PackedPrefix, PeerNumber, TenantId
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.pools import Pool, pool_of
 from wgmap_cluster.state.rows import (
@@ -55,8 +56,10 @@ UNMANAGED = "unmanaged"  # all other peers
 # Groups and devices never register, so they are "active" in place of the first two.
 PeerState: TypeAlias = Literal["registered", "enrolled", "active", "suspended", "revoked"]
 PeerStatus: TypeAlias = Literal["online", "offline", "never_connected", "suspended", "revoked"]
-_ListKey: TypeAlias = tuple[str, int | None]  # a facet, and a tenant or None for the cluster
-_PoolKey: TypeAlias = tuple[int, int]  # a tenant, and a group or 0 for the pool of its hosts
+_ListKey: TypeAlias = tuple[str, TenantId | None]  # a facet, and a tenant or None for the cluster
+_PoolKey: TypeAlias = tuple[
+    TenantId, PeerNumber
+]  # a tenant, and a group or 0 for the pool of its hosts
 _DIGITS = re.compile("[0-9]+")
 _BY_ORDER = attrgetter("order")
 
@@ -97,7 +100,7 @@ def tag_facet(tag: str) -> str:
     return f"tag {tag}"
 
 
-def group_facet(group: int) -> str:
+def group_facet(group: PeerNumber) -> str:
     """Return the index key (facet) of a group's members and devices, given its peer number."""
     return f"group {group}"
 
@@ -110,7 +113,7 @@ def search_text(*parts: str) -> bytes:
     return unicodedata.normalize("NFC", " ".join(parts).casefold()).encode(errors="replace")
 
 
-def natural_order(name: str, tenant: int) -> str:
+def natural_order(name: str, tenant: TenantId) -> str:
     """Return a sort key that puts cpe-2 before cpe-10, and sorts equal names by tenant."""
     return f"{_DIGITS.sub(_sortable_number, name.lower())} {tenant:010}"
 
@@ -129,14 +132,14 @@ class Entry:
     peer: Peer
     text: bytes = b""  # the ``search_text`` of its name, tags and description
     facets: tuple[str, ...] = ()
-    pool: _PoolKey = (0, 0)
+    pool: _PoolKey = (DEFAULT_TENANT, NO_PEER)
     pool_used: int = 0
 
 
 class PoolUsage(NamedTuple):
     """The number of peers that fit into an address pool, and how many more can be added."""
 
-    tenant: int
+    tenant: TenantId
     capacity: int
     # For hosts it is too low if one peer's prefix lies inside another's. For devices it is too high
     # if the pool contains a prefix of a host or of another group.
@@ -155,7 +158,7 @@ class Fleet:
     def __init__(
         self,
         machine: Machine,
-        measure: Callable[[int], AbstractContextManager[object]] = nullcontext,
+        measure: Callable[[TenantId], AbstractContextManager[object]] = nullcontext,
     ) -> None:
         """Create an empty index of the peers in ``machine``.
 
@@ -165,11 +168,13 @@ class Fleet:
         self._machine = machine
         self._state: State | None = None  # the one that was indexed
         self._index = 0  # of the last command whose peers were marked
-        self._overlay: tuple[bytes, ...] = ()
-        self._dirty: dict[int, dict[int, None]] = {}  # by tenant: the peers to index again
-        self._entries: dict[int, Entry] = {}  # by peer number
+        self._overlay: tuple[PackedPrefix, ...] = ()
+        self._dirty: dict[
+            TenantId, dict[PeerNumber, None]
+        ] = {}  # by tenant: the peers to index again
+        self._entries: dict[PeerNumber, Entry] = {}
         self._lists: dict[_ListKey, list[Entry]] = {}  # None of them is empty.
-        self._pools: dict[int, Pool] = {}  # by tenant
+        self._pools: dict[TenantId, Pool] = {}
         self._pool_used = Counter[_PoolKey]()
 
     # Updates of the index.
@@ -180,7 +185,7 @@ class Fleet:
             await self.settle()
             await asyncio.sleep(SETTLE_S)
 
-    async def settle(self, tenant: int | None = None) -> None:
+    async def settle(self, tenant: TenantId | None = None) -> None:
         """Index all pending changes, of one tenant or of all. Later changes are not awaited."""
         self._read_changes()
         entries = None
@@ -189,7 +194,7 @@ class Fleet:
             await self._update_all_marked(tenant)
             await self._update_all_marked(tenant)  # An update may mark further peers.
 
-    async def _update_all_marked(self, tenant: int | None) -> None:
+    async def _update_all_marked(self, tenant: TenantId | None) -> None:
         for owner in list(self._dirty) if tenant is None else [tenant]:
             numbers = iter(list(self._dirty.get(owner, ())))
             while batch := list(islice(numbers, PEERS_PER_BATCH)):
@@ -199,7 +204,7 @@ class Fleet:
                 await asyncio.sleep(0)
                 self._read_changes()
 
-    def step(self, tenant: int | None = None) -> None:
+    def step(self, tenant: TenantId | None = None) -> None:
         """Index one batch of changed peers, of one tenant or of any, without yielding."""
         self._read_changes()
         left = PEERS_PER_BATCH
@@ -208,7 +213,7 @@ class Fleet:
                 self._update_marked(owner, batch)
                 left -= len(batch)
 
-    def _update_marked(self, tenant: int, numbers: list[int]) -> None:
+    def _update_marked(self, tenant: TenantId, numbers: list[PeerNumber]) -> None:
         """Index these peers, except those that another request has indexed meanwhile."""
         marked = self._dirty.get(tenant, {})
         for number in numbers:
@@ -218,7 +223,7 @@ class Fleet:
         if not marked:
             self._dirty.pop(tenant, None)
 
-    def _mark_peers(self, tenant: int, numbers: Iterable[int]) -> None:
+    def _mark_peers(self, tenant: TenantId, numbers: Iterable[PeerNumber]) -> None:
         if marked := dict.fromkeys(numbers):
             self._dirty.setdefault(tenant, {}).update(marked)
 
@@ -254,14 +259,14 @@ class Fleet:
                 self._mark_peers(peer.tenant, [peer.number])
         for row in filter_rows(rows, (Mapping,)):
             tenant, prefix = row.key
-            owner = state.peers.get(state.enrolled_prefixes(tenant).get(prefix, 0))
+            owner = state.peers.get(state.enrolled_prefixes(tenant).get(prefix, NO_PEER))
             if owner is not None and owner.spec.as_group is not None:  # Its holder may be new.
                 self._mark_peers(tenant, [owner.number])
         for row in filter_rows(rows, (Tenant,)):
             self._pools.pop(row.key, None)  # Its pool or its suspension may have changed.
             self._mark_peers(row.key, state.numbers_in(row.key))
 
-    def _update(self, number: int) -> None:
+    def _update(self, number: PeerNumber) -> None:
         peer = self._machine.state.peers.get(number)
         entry = self._entries.get(number)
         order = "" if peer is None else natural_order(peer.name, peer.tenant)
@@ -323,7 +328,7 @@ class Fleet:
         group = self._machine.state.group_of(peer) if peer.spec.is_device else None
         pool = self._pool(peer.tenant) if group is None else Pool.of(group.spec.pools)
         used = 0 if peer.revoked else pool.count_used(peer.spec.prefixes)
-        return (peer.tenant, group.number if group else 0), used
+        return (peer.tenant, group.number if group else NO_PEER), used
 
     def _reindex(
         self, entry: Entry, facets: tuple[str, ...], pool: _PoolKey, pool_used: int
@@ -347,31 +352,31 @@ class Fleet:
         entry.pool = pool
         entry.pool_used = pool_used
 
-    def _pool(self, tenant: int) -> Pool:
+    def _pool(self, tenant: TenantId) -> Pool:
         if tenant not in self._pools:
             self._pools[tenant] = pool_of(self._machine.state, tenant)
         return self._pools[tenant]
 
     # Queries. A tenant of None stands for all tenants.
 
-    def count(self, facet: str, tenant: int | None = None) -> int:
+    def count(self, facet: str, tenant: TenantId | None = None) -> int:
         """Return the number of peers under an index key (facet), such as a tag or a status."""
         return len(self._lists.get((facet, tenant), ()))
 
-    def count_unmanaged(self, status: PeerStatus, tenant: int | None = None) -> int:
+    def count_unmanaged(self, status: PeerStatus, tenant: TenantId | None = None) -> int:
         """Return the number of peers with a status, without the peers of shared gateways."""
         managed = self.count(status_facet(status, only_managed=True), tenant)
         return self.count(status_facet(status), tenant) - managed
 
-    def tenants_with(self, facet: str) -> list[int]:
+    def tenants_with(self, facet: str) -> list[TenantId]:
         """Return the tenants that have a peer under an index key (facet), such as a status."""
         return sorted(number for number in self._machine.state.names if self.count(facet, number))
 
-    def first(self, facet: str, tenant: int | None, limit: int) -> list[Peer]:
+    def first(self, facet: str, tenant: TenantId | None, limit: int) -> list[Peer]:
         """Return the first few peers under an index key (facet), as they were last indexed."""
         return [entry.peer for entry in self._lists.get((facet, tenant), [])[:limit]]
 
-    async def select(self, facets: Collection[str], tenant: int | None) -> list[Entry]:
+    async def select(self, facets: Collection[str], tenant: TenantId | None) -> list[Entry]:
         """Return the sorted entries of the peers that are under all these index keys (facets).
 
         The list may be the index's own, which changes at the next ``await``.
@@ -383,7 +388,7 @@ class Fleet:
         return entries
 
     def select_among(
-        self, numbers: Iterable[int], facets: Collection[str], tenant: int | None
+        self, numbers: Iterable[PeerNumber], facets: Collection[str], tenant: TenantId | None
     ) -> list[Entry]:
         """Return the sorted entries of the given peers that are under all the index keys (facets).
 
@@ -396,10 +401,10 @@ class Fleet:
         )
         return sorted(entries, key=_BY_ORDER)
 
-    def pool_usage(self, tenant: int) -> PoolUsage:
+    def pool_usage(self, tenant: TenantId) -> PoolUsage:
         """Return how full a tenant's pool is."""
         capacity = self._pool(tenant).capacity
-        return PoolUsage(tenant, capacity, max(0, capacity - self._pool_used[tenant, 0]))
+        return PoolUsage(tenant, capacity, max(0, capacity - self._pool_used[tenant, NO_PEER]))
 
     def device_pool_usage(self, group: Peer) -> PoolUsage:
         """Return how full a group's pools are. Without a gateway key the capacity is 0."""
@@ -409,7 +414,7 @@ class Fleet:
         used = pool.count_used(own) + self._pool_used[group.tenant, group.number]
         return PoolUsage(group.tenant, pool.capacity, max(0, pool.capacity - used))
 
-    def low_pools(self, tenant: int | None = None) -> list[PoolUsage]:
+    def low_pools(self, tenant: TenantId | None = None) -> list[PoolUsage]:
         """Return the hosts' address pools with few or no free addresses, most exhausted first."""
         in_use = [number for number, group in self._pool_used if not group]
         tenants = in_use if tenant is None else [tenant]

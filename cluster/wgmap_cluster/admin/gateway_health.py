@@ -14,6 +14,7 @@ from ipaddress import ip_address
 from itertools import starmap
 from typing import Literal, NamedTuple, TypeAlias
 
+from wgmap.identifiers import PeerNumber
 from wgmap.protocol.shared_gateways import SEATS
 from wgmap_cluster.admin.tenant_lists import is_complete, placed_tenants
 from wgmap_cluster.admin.tokens import has_expired
@@ -52,7 +53,7 @@ class GatewayHealth:
         self._name = name
         self._unix_time = unix_time
         self._absent: dict[int, str] = {}  # by seat: why it has no machine
-        self._failures: dict[int, dict[int, str]] = {}  # by a tenant's group, then by seat
+        self._failures = dict[PeerNumber, dict[int, str]]()  # by a tenant's group, then by seat
         for number, seat in state.seats_of(name).items():
             if seat is None:
                 self._absent[number] = f"seat {number} has no machine"

@@ -11,6 +11,7 @@ from typing_extensions import TypedDict
 
 from wgmap.clock import now
 from wgmap.errors import UnavailableError
+from wgmap.identifiers import DEFAULT_TENANT, PeerNumber
 from wgmap.wg import userspace
 from wgmap_cluster.listeners import certificates
 from wgmap_cluster.log.interface import Cause, Problem, Refusal
@@ -195,7 +196,8 @@ def capacity_problems(cluster: ClusterFacts, state: State) -> Iterator[Problem]:
 
 def unheld_problem(state: State, group: Peer) -> Problem:
     """Describe a group without an online holder (active member)."""
-    label = f" of tenant {state.tenant_label(group.tenant)}" if group.tenant else ""
+    is_default = group.tenant == DEFAULT_TENANT
+    label = "" if is_default else f" of tenant {state.tenant_label(group.tenant)}"
     members = " or ".join(_active_members(state, group))
     if not members:
         losers = "its devices get" if state.groups.devices(group.number) else "it gets"
@@ -212,7 +214,7 @@ def unheld_problem(state: State, group: Peer) -> Problem:
     return Problem(what, fix)
 
 
-def group_warnings(state: State, *numbers: int) -> list[str]:
+def group_warnings(state: State, *numbers: PeerNumber) -> list[str]:
     """Return a warning for each given group that has no usable member, for an API response."""
     peers = filter(None, map(state.peers.get, dict.fromkeys(numbers)))
     groups = (peer for peer in peers if peer.spec.as_group and state.is_active(peer))

@@ -19,6 +19,7 @@ from types import coroutine
 from typing import Any, TypeVar
 
 from wgmap.clock import now
+from wgmap.identifiers import TenantId
 from wgmap_cluster.runtime.rate_limit import CpuBudget
 
 # The CPU quota for all requests of one tenant: a fraction of a CPU, and the burst in seconds. One
@@ -41,22 +42,22 @@ class Meter:
         self._budget = CpuBudget(*TENANT_CPU)
         self._total = CpuBudget(*TOTAL_CPU)
         # A lock serves its waiters in order. Each tenant has at most one slice in the fair queue.
-        self._queues = defaultdict[int, asyncio.Lock](asyncio.Lock)
+        self._queues = defaultdict[TenantId, asyncio.Lock](asyncio.Lock)
         self._fair_queue = asyncio.Lock()
 
-    def debt_s(self, tenant: int) -> float:
+    def debt_s(self, tenant: TenantId) -> float:
         """Return the seconds until a tenant is within its CPU quota again."""
         return self._budget.debt_s(tenant, now())
 
-    def measure(self, tenant: int) -> AbstractContextManager[None]:
+    def measure(self, tenant: TenantId) -> AbstractContextManager[None]:
         """Charge a tenant for the CPU time of a ``with`` block, which must not await."""
         return self._budget.measure(tenant, now())
 
-    def charge(self, tenant: int, used_s: float) -> None:
+    def charge(self, tenant: TenantId, used_s: float) -> None:
         """Charge a tenant for CPU time that was measured elsewhere, as in a child process."""
         self._budget.charge_s(tenant, now(), used_s)
 
-    async def run(self, tenant: int, work: Awaitable[Result]) -> Result:
+    async def run(self, tenant: TenantId, work: Awaitable[Result]) -> Result:
         """Await ``work`` in a tenant's time slices, and charge the tenant for the CPU time."""
         token = _RUN.set(partial(self.run, tenant))
         try:
@@ -65,7 +66,9 @@ class Meter:
             _RUN.reset(token)
 
     @coroutine
-    def _run_in_slices(self, tenant: int, work: Awaitable[Result]) -> Generator[Any, None, Result]:
+    def _run_in_slices(
+        self, tenant: TenantId, work: Awaitable[Result]
+    ) -> Generator[Any, None, Result]:
         slices = work.__await__()
         awaited = None
         while True:
@@ -83,7 +86,7 @@ class Meter:
                 result: Result = end.value
                 return result
 
-    async def _wait_for_slice(self, tenant: int) -> None:
+    async def _wait_for_slice(self, tenant: TenantId) -> None:
         """Wait for a tenant's next time slice. The next waiter wakes once that slice is charged."""
         async with self._queues[tenant]:
             await asyncio.sleep(self.debt_s(tenant))

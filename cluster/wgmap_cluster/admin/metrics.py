@@ -13,6 +13,7 @@ from wgmap.config import Listen
 from wgmap.daemon.metrics.families import MetricSpec, from_counters, gauge, histogram
 from wgmap.daemon.metrics.histogram import Buckets
 from wgmap.daemon.metrics.listener import Health, MetricsServer
+from wgmap.identifiers import DEFAULT_TENANT
 from wgmap_cluster.admin.api.root import AdminApi
 from wgmap_cluster.admin.fleet import DEVICES, HOSTS, HOSTS_OFFLINE, HOSTS_ONLINE, UNHELD, Fleet
 from wgmap_cluster.admin.gateway_health import GatewayHealth
@@ -314,7 +315,7 @@ def families(
 
 def _unheld_groups(state: State, fleet: Fleet) -> dict[str, float]:
     """Count the groups without a holder by tenant, so that one tenant's alert masks no other."""
-    tenants = sorted({0, *fleet.tenants_with(UNHELD)})
+    tenants = sorted({DEFAULT_TENANT, *fleet.tenants_with(UNHELD)})
     return {state.tenant_label(tenant): fleet.count(UNHELD, tenant) for tenant in tenants}
 
 

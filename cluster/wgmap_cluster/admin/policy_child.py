@@ -14,6 +14,7 @@ from typing import TypeVar
 import msgspec
 
 from wgmap.errors import ConfigError, UnavailableError, describe_os_error
+from wgmap.identifiers import TenantId
 from wgmap_cluster.admin import policy_jobs
 from wgmap_cluster.admin.metering import Meter
 from wgmap_cluster.admin.policy_jobs import Allowance, Answer, Job
@@ -29,10 +30,10 @@ class PolicyChildren:
 
     def __init__(self, meter: Meter) -> None:
         self._meter = meter
-        self._queues = defaultdict[int | None, asyncio.Lock](asyncio.Lock)
+        self._queues = defaultdict[TenantId | None, asyncio.Lock](asyncio.Lock)
         self._fair_queue = asyncio.Lock()
 
-    async def run(self, tenant: int | None, job: Job, result_type: type[Result]) -> Result:
+    async def run(self, tenant: TenantId | None, job: Job, result_type: type[Result]) -> Result:
         """Return the result of a job. ``tenant`` is None for an operator of the cluster.
 
         Raises ConfigError for an invalid or too costly policy, and UnavailableError.
@@ -43,7 +44,7 @@ class PolicyChildren:
             raise ConfigError(answer.error)
         return msgspec.msgpack.decode(answer.result, type=result_type)
 
-    async def _run_queued(self, tenant: int | None, job: Job) -> Answer:
+    async def _run_queued(self, tenant: TenantId | None, job: Job) -> Answer:
         async with self._queues[tenant]:
             if tenant is None:
                 return await run_child(job, OPERATOR_ALLOWANCE)

@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from typing import Literal, TypeAlias
 
 from wgmap.errors import TooFastError
+from wgmap.identifiers import PeerNumber, TenantId
 from wgmap_cluster.admin import metering
 from wgmap_cluster.admin.policy_jobs import Compare, Compared, LossView, Subject
 from wgmap_cluster.admin.responders import Responders
@@ -97,7 +98,7 @@ class Losses:
     def __init__(
         self,
         state: State,
-        tenant: int,
+        tenant: TenantId,
         old: bytes | None,
         new: bytes,
         run: Callable[[Compare], Awaitable[Compared]],
@@ -116,12 +117,12 @@ class Losses:
         self._batch: list[tuple[Subject, Subject]] = []
         self._batch_items = 0
         self._comparing = asyncio.Lock()
-        self._seen: set[tuple[int, int]] = set()
+        self._seen: set[tuple[PeerNumber, PeerNumber]] = set()
         self.listed: list[LossView] = []
         self.count = 0
         self.unreachable_servers: list[str] = []
 
-    async def collect(self, responders: Responders, payer: int | None) -> None:
+    async def collect(self, responders: Responders, payer: TenantId | None) -> None:
         """Fetch all servers' pairs of peers in contact, and record those that would lose access."""
         servers = sorted(self._state.servers)
         await metering.gather(
@@ -131,7 +132,7 @@ class Losses:
         self.listed.sort(key=lambda loss: (loss["source"], loss["destination"]))
         self.unreachable_servers.sort()
 
-    async def _compare_pairs(self, pairs: AsyncIterator[tuple[int, int]]) -> None:
+    async def _compare_pairs(self, pairs: AsyncIterator[tuple[PeerNumber, PeerNumber]]) -> None:
         async for numbers in pairs:
             pair = min(numbers), max(numbers)
             first, second = map(self._member, pair)
@@ -148,13 +149,13 @@ class Losses:
             if len(self._seen) % PAIRS_PER_BATCH == 0:
                 await asyncio.sleep(0)
 
-    def _member(self, number: int) -> Peer | None:
+    def _member(self, number: PeerNumber) -> Peer | None:
         peer = self._state.peers.get(number)
         return peer if peer and peer.is_active and peer.tenant == self._tenant else None
 
     async def _pairs(
-        self, responders: Responders, payer: int | None, server: str
-    ) -> AsyncIterator[tuple[int, int]]:
+        self, responders: Responders, payer: TenantId | None, server: str
+    ) -> AsyncIterator[tuple[PeerNumber, PeerNumber]]:
         after: tuple[int, int] | None = (0, 0)
         while after is not None:
             query = PairsQuery(0, self._tenant, after)

@@ -18,6 +18,7 @@ from typing_extensions import TypedDict
 
 from wgmap.addresses import prefix_to_bytes
 from wgmap.errors import ConfigError
+from wgmap.identifiers import PackedPrefix
 from wgmap.internet import DEFAULT_ROUTES
 from wgmap.protocol.grants import Service
 from wgmap_cluster.policy import file
@@ -54,10 +55,10 @@ class Subject(NamedTuple):
     """
 
     name: str
-    prefixes: tuple[bytes, ...]
+    prefixes: tuple[PackedPrefix, ...]
     tags: tuple[str, ...]
     is_exit: bool
-    address: bytes
+    address: PackedPrefix
 
     @classmethod
     def of(cls, end: End) -> Self:

@@ -16,6 +16,7 @@ import msgspec
 
 from wgmap.clock import now
 from wgmap.errors import TooFastError
+from wgmap.identifiers import TenantId
 from wgmap_cluster.log.interface import MAX_ASK_BYTES, MAX_ASKS, OperatorsLog
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.stream.log_share import ENTRY_COST, LogShare
@@ -34,12 +35,12 @@ class Responders:
         self._log = log
         self._quota = LogShare()
         self._slots = asyncio.Semaphore(MAX_ASKS // 2)
-        self._locks = defaultdict[int, asyncio.Lock](asyncio.Lock)  # by tenant
+        self._locks = defaultdict[TenantId, asyncio.Lock](asyncio.Lock)
         # A query's cost depends on the replies, so it is charged before the tenant's next query.
-        self._uncharged = Counter[int]()
+        self._uncharged = Counter[TenantId]()
 
     async def ask(
-        self, payer: int | None, servers: Sequence[str], query: Query, reply_type: type[ReplyT]
+        self, payer: TenantId | None, servers: Sequence[str], query: Query, reply_type: type[ReplyT]
     ) -> dict[str, ReplyT]:
         """Send a request to these servers' responders, and return their replies by server name.
 
@@ -65,7 +66,7 @@ class Responders:
             asks = [self._log.ask(name, request, TIMEOUT_S) for name in servers]
             return await asyncio.gather(*asks)
 
-    def _charge(self, tenant: int) -> None:
+    def _charge(self, tenant: TenantId) -> None:
         cost = self._uncharged[tenant]
         if wait_s := self._quota.take(self._machine.state, tenant, cost, now(), is_urgent=True):
             raise TooFastError("this tenant has used up its share of queries", ceil(wait_s))

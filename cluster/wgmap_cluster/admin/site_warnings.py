@@ -12,6 +12,7 @@ import asyncio
 from collections.abc import Iterator
 
 from wgmap.clock import now
+from wgmap.identifiers import PackedPrefix
 from wgmap_cluster.admin.fleet import Entry, Fleet, narrow
 from wgmap_cluster.peer_config.agent_config import is_outdated
 from wgmap_cluster.state.machine import Machine
@@ -25,7 +26,7 @@ POLL_S = 0.1
 OVERLAY_WORD = "overlay"  # is in an agent's refusal of an overlay
 
 
-def sites_of(state: State, device: Peer) -> list[bytes]:
+def sites_of(state: State, device: Peer) -> list[PackedPrefix]:
     """Return the networks of a device that lie outside the pools of its group."""
     group = state.group_of(device)
     return [route for route in device.spec.routes if group and route in group.spec.sites]

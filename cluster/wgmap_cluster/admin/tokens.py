@@ -10,6 +10,7 @@ import secrets
 from collections.abc import Mapping
 from typing import NamedTuple, TypeAlias
 
+from wgmap.identifiers import TenantId
 from wgmap_cluster.state.commands import PersonId
 from wgmap_cluster.state.rows import Role, Token
 from wgmap_cluster.state.state import State
@@ -36,7 +37,7 @@ class Person(NamedTuple):
         return self.id.role
 
     @property
-    def tenant(self) -> int | None:
+    def tenant(self) -> TenantId | None:
         """The only tenant that the person sees; None: the whole cluster."""
         return self.id.tenant
 
@@ -52,7 +53,7 @@ Principal: TypeAlias = Token | Person
 def make(
     name: str,
     role: Role,
-    tenant: int | None = None,
+    tenant: TenantId | None = None,
     expires_at: int | None = None,
     gateway: str = "",
     seat: int = 0,

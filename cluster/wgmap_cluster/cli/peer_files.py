@@ -12,6 +12,7 @@ from pydantic import StringConstraints
 
 from wgmap.config import Section, check, parse, to_toml
 from wgmap.errors import ConfigError, WgmapError
+from wgmap.identifiers import TenantId
 from wgmap_cluster.peer_config.device_file import DeviceFile, DnsChoice, DnsServers, choose_dns
 
 # A name, key, address, prefix or endpoint. The agent parses it when it reads its file.
@@ -21,7 +22,7 @@ _Word: TypeAlias = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9_.:/+=\
 class _Agent(Section):
     name: _Word
     tenant: _Word
-    instance_id: int
+    instance_id: TenantId
     prefixes: list[_Word]
     overlay: list[_Word]
 

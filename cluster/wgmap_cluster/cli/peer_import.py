@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from wgmap.cli.api_client import Client
 from wgmap.errors import ConfigError, WgmapError
+from wgmap.identifiers import PeerNumber
 from wgmap_cluster.admin.api.fields import MAX_TENANT
 from wgmap_cluster.admin.api.peers import Enrolment
 from wgmap_cluster.admin.api.route import MAX_BODY_BYTES, parse
@@ -34,7 +35,7 @@ MAX_BATCH_PEERS = 200
 assert MAX_BATCH_PEERS <= MAX_ENROLLED
 _ENVELOPE_BYTES = 1024  # reserved in a request or command for everything but the peers
 _SEPARATOR = b", "
-_LARGEST_GROUP = (1 << 63) - 1  # Only the server knows the number of a group.
+_LARGEST_GROUP = PeerNumber((1 << 63) - 1)  # Only the server knows the number of a group.
 _NO_ORIGIN = Origin("", "", "")
 
 

@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from wgmap.identifiers import PeerNumber
 from wgmap.wg.interface import Dump, PeerState
 from wgmap.wg.keys import PublicKey
 
@@ -45,9 +46,9 @@ class ReceivedBytes:
     """Tracks the peers' WireGuard RX byte counters, which every keepalive of an agent raises."""
 
     def __init__(self) -> None:
-        self._counters: dict[int, int] = {}  # by peer number
+        self._counters: dict[PeerNumber, int] = {}
 
-    def update(self, keys: Iterable[tuple[int, PublicKey]], dump: Dump) -> list[int]:
+    def update(self, keys: Iterable[tuple[PeerNumber, PublicKey]], dump: Dump) -> list[PeerNumber]:
         """Return the peers whose RX counter rose since the last dump. Raises WireGuardError.
 
         A peer's first reading does not count, since its bytes may be old. Neither does a drop to 0,

@@ -22,6 +22,7 @@ from typing import NamedTuple, NoReturn
 from wgmap.addresses import host_prefix, relay_prefix, relay_range
 from wgmap.daemon.log import Log
 from wgmap.errors import WgmapError
+from wgmap.identifiers import TenantId
 from wgmap.limits.sources import CUSTOMER_PREFIX, SITE_PREFIX
 from wgmap.lisp.messages import LISP_PORT
 from wgmap.net.nftables.inner_interface import InnerInterface
@@ -335,7 +336,7 @@ def _raw_chain(control: ControlSection) -> str:
 
 
 async def throttle(
-    tenants: Mapping[int, Iterable[bytes]],
+    tenants: Mapping[TenantId, Iterable[bytes]],
     gateways: Container[bytes],
     invited: Container[bytes] = (),
 ) -> None:
@@ -405,7 +406,7 @@ async def read_relay_counters() -> RelayCounters:
     return RelayCounters(relayed["packets"], relayed["bytes"], counters["relay_dropped"]["packets"])
 
 
-async def read_relay_usage(server_key: bytes) -> dict[int, int]:
+async def read_relay_usage(server_key: bytes) -> dict[TenantId, int]:
     """Read the relayed bytes of each tenant, by its number. Raises FirewallError."""
     listing = json.loads(await _run_nft("-j", "list", "set", "netdev", CONTROL_TABLE, "usage"))
     main = int.from_bytes(relay_prefix(server_key).network_address.packed[:8])
@@ -413,7 +414,7 @@ async def read_relay_usage(server_key: bytes) -> dict[int, int]:
     for item in listing["nftables"][1]["set"].get("elem", ()):
         if isinstance(item, dict) and "counter" in item["elem"]:  # One added by hand has none.
             prefix = socket.inet_pton(socket.AF_INET6, item["elem"]["val"])
-            tenant = int.from_bytes(prefix[:8]) ^ main  # the reverse of ``relay_prefix``
+            tenant = TenantId(int.from_bytes(prefix[:8]) ^ main)  # the reverse of ``relay_prefix``
             usage[tenant] = item["elem"]["counter"]["bytes"]
     return usage
 

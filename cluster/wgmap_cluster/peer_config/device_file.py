@@ -17,6 +17,7 @@ from typing_extensions import TypedDict
 from wgmap.addresses import HostPort, IPAddress
 from wgmap.config import AddressField, DomainField, HostPortField, KeyField, NetworkField, Section
 from wgmap.errors import ConfigError
+from wgmap.identifiers import PackedPrefix
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.state.prefixes import Prefixes, covers, is_covered, is_host, nth_host, text
 
@@ -133,7 +134,7 @@ def values(
     }
 
 
-def _by_family(prefixes: Iterable[bytes]) -> list[str]:
+def _by_family(prefixes: Iterable[PackedPrefix]) -> list[str]:
     return [text(prefix) for prefix in sorted(prefixes, key=len)]
 
 

@@ -16,6 +16,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from wgmap.addresses import prefix_from_bytes, prefix_to_bytes
+from wgmap.identifiers import PackedPrefix
 from wgmap.internet import NON_PUBLIC
 from wgmap.protocol.grants import EVERYTHING, MAX_GRANTS, NOTHING, Grant, Service
 from wgmap_cluster.policy.rules import ANY_TAG, OWN, Rule, RuleSet, Selector
@@ -34,8 +35,8 @@ class Flow(NamedTuple):
     """
 
     service: Service
-    source: bytes = OWN
-    destination: bytes = OWN
+    source: PackedPrefix = OWN
+    destination: PackedPrefix = OWN
 
     def covers(self, other: "Flow") -> bool:
         """Return whether this flow includes all of another."""
@@ -54,7 +55,7 @@ class Flow(NamedTuple):
         return str(Grant(self.service, source, destination))
 
 
-def _span(prefix: bytes) -> tuple[int, int]:
+def _span(prefix: PackedPrefix) -> tuple[int, int]:
     """Return numbers for the first and last address of a prefix. The families do not overlap."""
     bits = 8 * (len(prefix) - 1)
     first = (1 << bits) + int.from_bytes(prefix[1:])
@@ -65,10 +66,12 @@ class Profile(Struct, frozen=True, weakref=True, dict=True, cache_hash=True):
     """The attributes of a peer that rule selectors match. Many peers share one profile."""
 
     tags: frozenset[str]  # only those that a selector names
-    networks: tuple[bytes, ...]
+    networks: tuple[PackedPrefix, ...]
     is_exit: bool = False
 
-    def parts(self, selectors: Iterable[Selector], *, is_destination: bool = False) -> list[bytes]:
+    def parts(
+        self, selectors: Iterable[Selector], *, is_destination: bool = False
+    ) -> list[PackedPrefix]:
         """Return this peer's parts that ACL selectors match: its addresses (OWN), or networks."""
         matching = (
             selector.network for selector in selectors if self.tags.issuperset(selector.tags)
@@ -80,7 +83,7 @@ class Profile(Struct, frozen=True, weakref=True, dict=True, cache_hash=True):
             if self.has_part(part) or (has_internet and has_public_addresses(part))
         ]
 
-    def has_part(self, part: bytes) -> bool:
+    def has_part(self, part: PackedPrefix) -> bool:
         """Return whether a prefix overlaps a network behind this peer; always true for OWN."""
         if part == OWN:
             return True
@@ -122,7 +125,7 @@ class Verdict(Struct, frozen=True, dict=True, cache_hash=True):
     outbound: tuple[Flow, ...] = ()  # that the agent may open at the peer
     is_unrestricted: bool = False  # There is no policy.
     # If the peer is a gateway: its pools, and the verdict about it without its devices.
-    pools: tuple[bytes, ...] = ()
+    pools: tuple[PackedPrefix, ...] = ()
     without_devices: "Verdict | None" = None
 
     @property
@@ -130,7 +133,7 @@ class Verdict(Struct, frozen=True, dict=True, cache_hash=True):
         """A hash of the verdict, valid in this process. Tables store it instead of up to 40 KB."""
         return hash(self)
 
-    def grants(self, prefix: bytes, spec: PeerSpec) -> str | None:
+    def grants(self, prefix: PackedPrefix, spec: PeerSpec) -> str | None:
         """Return the grants for one of the peer's prefixes, or None if the policy hides it.
 
         The peer's own addresses are never hidden, because its ICMP errors come from them.
@@ -149,7 +152,7 @@ class Verdict(Struct, frozen=True, dict=True, cache_hash=True):
             return NOTHING  # Without a record, a LAN would get the grants of the pool around it.
         return grants
 
-    def _grants_among(self, prefix: bytes, enrolled: tuple[bytes, ...]) -> str | None:
+    def _grants_among(self, prefix: PackedPrefix, enrolled: tuple[PackedPrefix, ...]) -> str | None:
         is_own = is_host(prefix) and prefix in enrolled
         is_routed = any(not is_host(own) and covers(own, prefix) for own in enrolled)
         if not is_routed:
@@ -193,12 +196,12 @@ def _reply_grant(flow: Flow) -> str:
     return str(Grant(flow.service, is_reply=True))
 
 
-def networks_of(spec: PeerSpec) -> tuple[bytes, ...]:
+def networks_of(spec: PeerSpec) -> tuple[PackedPrefix, ...]:
     """Return the networks that a peer routes."""
     return tuple(prefix for prefix in spec.prefixes if not is_host(prefix))
 
 
-def has_public_addresses(prefix: bytes) -> bool:
+def has_public_addresses(prefix: PackedPrefix) -> bool:
     """Return whether a prefix includes a part of the Internet."""
     return not is_covered(prefix, _NON_PUBLIC)
 
@@ -241,7 +244,7 @@ class Access:
         profile = self._profile(tags, networks_of(spec), spec.is_exit)
         return Party(profile, values)
 
-    def pool_profile(self, tags: frozenset[str], pools: tuple[bytes, ...]) -> Profile:
+    def pool_profile(self, tags: frozenset[str], pools: tuple[PackedPrefix, ...]) -> Profile:
         """Return the cached ACL attributes (tags and address pools) of a group's devices together.
 
         They can have thousands of tags, and cached verdicts keep outdated profiles in memory. So

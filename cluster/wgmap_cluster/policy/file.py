@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from wgmap.addresses import prefix_to_bytes
 from wgmap.errors import ConfigError
+from wgmap.identifiers import PackedPrefix
 from wgmap.protocol.grants import Service
 from wgmap_cluster.policy.access import Access, Flow
 from wgmap_cluster.policy.rules import ANY_TAG, OWN, Document, Rule, RuleSet, Selector
@@ -169,7 +170,7 @@ class _Parser:
             raise ValueError("it checks nothing; give allow or deny")
         return checks
 
-    def _synthetic_peer(self, fields: dict[str, object], key: str) -> tuple[PeerSpec, bytes]:
+    def _synthetic_peer(self, fields: dict[str, object], key: str) -> tuple[PeerSpec, PackedPrefix]:
         """Return a made-up peer for a policy test's source or destination, and its prefix."""
         self._key = key
         text = fields.get(key)

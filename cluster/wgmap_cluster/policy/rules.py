@@ -12,10 +12,11 @@ from typing import Self
 import msgspec
 from msgspec import Struct
 
+from wgmap.identifiers import NO_PREFIX, PackedPrefix
 from wgmap.protocol.grants import Service
 from wgmap_cluster.state import prefixes
 
-OWN = b""  # in place of a network: the peer's own addresses
+OWN = NO_PREFIX  # in place of a network: the peer's own addresses
 ANY_TAG = "*"  # Every peer has it.
 MAX_DECODED_BYTES = 32 << 20
 
@@ -24,7 +25,7 @@ class Selector(Struct, frozen=True, gc=False, array_like=True):
     """A rule's source or destination: the peers with all ``tags``, or a network behind them."""
 
     tags: tuple[str, ...]
-    network: bytes = OWN
+    network: PackedPrefix = OWN
 
     def __str__(self) -> str:
         network = [prefixes.text(self.network)] if self.network else []

@@ -19,6 +19,7 @@ from operator import attrgetter
 
 from msgspec.structs import replace
 
+from wgmap.identifiers import PeerNumber
 from wgmap_cluster.runtime.rate_limit import round_robin
 from wgmap_cluster.state.commands import Expire
 from wgmap_cluster.state.life_cycle import is_abandoned
@@ -38,9 +39,9 @@ class PeerScan:
     """A cyclic scan of all peers, in steps of at most MAX_CHECKED peers."""
 
     def __init__(self) -> None:
-        self._unchecked: Iterator[int] = iter(())  # the remaining peers of the current pass
+        self._unchecked: Iterator[PeerNumber] = iter(())  # the remaining peers of the current pass
 
-    def step(self, state: State) -> list[int]:
+    def step(self, state: State) -> list[PeerNumber]:
         """Advance the cyclic scan of all peers, and return the next peer numbers to check."""
         numbers = list(islice(self._unchecked, MAX_CHECKED))
         if not numbers:
@@ -96,7 +97,9 @@ class LeaderClock:
         expired = filter(None, map(state.peers.get, self._expired_peers(state, numbers, clock)))
         return Expire(clock, tuple(peer.number for peer in _next_batch(state, expired)))
 
-    def _expired_peers(self, state: State, peers: list[int], clock: float) -> Iterator[int]:
+    def _expired_peers(
+        self, state: State, peers: list[PeerNumber], clock: float
+    ) -> Iterator[PeerNumber]:
         """Yield the peers whose registration has expired, even allowing for a leader's outage."""
         for peer in peers:
             last = state.registrations.get(peer)

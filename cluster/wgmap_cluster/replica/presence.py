@@ -19,6 +19,7 @@ from math import inf
 
 from msgspec import Struct
 
+from wgmap.identifiers import PeerNumber, TenantId
 from wgmap_cluster.replica.expiry import MAX_TICK_GAP_S, PeerScan
 from wgmap_cluster.state.commands import SetPresence
 from wgmap_cluster.state.rows import Presence
@@ -46,9 +47,9 @@ class HeardPeers:
     """The queue of peers that this server has seen, and has not yet reported to the leader."""
 
     def __init__(self) -> None:
-        self._heard_after = OrderedDict[int, float]()  # by peer number
+        self._heard_after = OrderedDict[PeerNumber, float]()
 
-    def add(self, numbers: Iterable[int], after: float) -> None:
+    def add(self, numbers: Iterable[PeerNumber], after: float) -> None:
         """Queue peers that were seen after a time. A peer that is queued keeps its position."""
         for number in numbers:
             self._heard_after[number] = max(after, self._heard_after.get(number, after))
@@ -77,12 +78,14 @@ class PresenceJudge:
         self._last_tick = now
         # The former leader's last-seen times are lost. Online peers count as seen just now.
         self._assumed_heard_at = now - (1 - LISTENING_PART) * offline_after_s
-        self._heard_at: dict[int, float] = {}  # by peer number
+        self._heard_at: dict[PeerNumber, float] = {}
         self._host_heard_at = -inf
         self._listening_since = now
         self._scan = PeerScan()
-        self._due: dict[int, OrderedDict[int, None]] = {}  # by tenant: the peers that may change
-        self._round_robin = deque[int]()  # of the tenants in ``_due``
+        self._due: dict[
+            TenantId, OrderedDict[PeerNumber, None]
+        ] = {}  # by tenant: the peers that may change
+        self._round_robin = deque[TenantId]()  # of the tenants in ``_due``
 
     def is_current(self, now: float) -> bool:
         """Return whether ``tick`` ran recently, so that a peer's silence means it is offline."""
@@ -103,7 +106,7 @@ class PresenceJudge:
         if self.is_deaf(now):
             self._listening_since = now
         self._forget_deleted(state)
-        heard = [number for hearing in hearings for number in accumulate(hearing.gaps)]
+        heard = [PeerNumber(number) for hearing in hearings for number in accumulate(hearing.gaps)]
         self._heard_at |= dict.fromkeys(heard, now)
         if heard or any(not hearing.has_tunnels for hearing in hearings):
             self._host_heard_at = now
@@ -122,10 +125,10 @@ class PresenceJudge:
             for number in self._heard_at.keys() - state.peers.keys():
                 del self._heard_at[number]
 
-    def _silence_s(self, now: float, number: int) -> float:
+    def _silence_s(self, now: float, number: PeerNumber) -> float:
         return now - self._heard_at.get(number, self._assumed_heard_at)
 
-    def _has_changed(self, now: float, state: State, number: int) -> bool:
+    def _has_changed(self, now: float, state: State, number: PeerNumber) -> bool:
         is_silent = self._silence_s(now, number) >= self._offline_after_s
         if state.is_online(number):
             listened_s = now - self._listening_since
@@ -133,13 +136,13 @@ class PresenceJudge:
         peer = state.peers.get(number)
         return number in self._heard_at and not is_silent and peer is not None and not peer.revoked
 
-    def _queue(self, tenant: int, number: int) -> None:
+    def _queue(self, tenant: TenantId, number: PeerNumber) -> None:
         if tenant not in self._due:
             self._due[tenant] = OrderedDict()
             self._round_robin.append(tenant)
         self._due[tenant][number] = None
 
-    def _take_due(self) -> Iterator[int]:
+    def _take_due(self) -> Iterator[PeerNumber]:
         """Dequeue and yield the peers that may go online or offline, round robin by tenant."""
         while self._round_robin:
             tenant = self._round_robin.popleft()

@@ -9,13 +9,14 @@ import secrets
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from wgmap.identifiers import TenantId
 from wgmap_cluster.state.commands import Reading
 from wgmap_cluster.state.rows import EPOCH_ID_BYTES, Traffic
 from wgmap_cluster.state.state import State
 
 
-class _TenantId(NamedTuple):
-    number: int
+class _Incarnation(NamedTuple):
+    number: TenantId
     first_audit: int  # It tells the tenant from a later one of that number.
 
 
@@ -24,16 +25,16 @@ class RelayUsage:
 
     def __init__(self) -> None:
         self._epoch = secrets.token_bytes(EPOCH_ID_BYTES)
-        self._last_sample: Mapping[int, int] | None = None
-        self._sums: dict[_TenantId, int] = {}
+        self._last_sample: Mapping[TenantId, int] | None = None
+        self._sums: dict[_Incarnation, int] = {}
 
-    def add_sample(self, state: State, sample: Mapping[int, int]) -> None:
+    def add_sample(self, state: State, sample: Mapping[TenantId, int]) -> None:
         """Add the growth of the kernel's byte counters. The first sample is only the baseline."""
         last = sample if self._last_sample is None else self._last_sample
         sums = {}
         for number in {tenant.number for tenant in self._sums} | sample.keys():
             if row := state.tenant(number):
-                tenant = _TenantId(number, row.first_audit)
+                tenant = _Incarnation(number, row.first_audit)
                 growth = max(0, sample.get(number, 0) - last.get(number, 0))
                 sums[tenant] = self._sums.get(tenant, 0) + growth
         self._sums = sums

@@ -16,6 +16,7 @@ always counts.
 import socket
 from collections import Counter
 
+from wgmap.identifiers import DEFAULT_TENANT, TenantId
 from wgmap.lisp.codec import TYPE_MAP_REQUEST
 from wgmap.lisp.messages import NOTIFIES
 from wgmap.net.socket_filter import (
@@ -44,11 +45,12 @@ class Outcomes:
 
     def __init__(self) -> None:
         self.served = 0
-        self.late = Counter[int]()  # by tenant: shed, although the tenant was within its share
+        self.late = Counter[TenantId]()  # by tenant: shed, although the tenant was within its share
 
     def take(self) -> tuple[int, int]:
         """Reset the counts, and return how many were served and how many late ones count."""
-        of_one_tenant = max((late for tenant, late in self.late.items() if tenant), default=0)
+        of_customers = (late for tenant, late in self.late.items() if tenant != DEFAULT_TENANT)
+        of_one_tenant = max(of_customers, default=0)
         counts = self.served, self.late.total() - of_one_tenant
         self.served = 0
         self.late.clear()

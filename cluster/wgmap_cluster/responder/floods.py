@@ -10,6 +10,7 @@ from typing import NoReturn
 
 from wgmap.clock import now
 from wgmap.daemon.log import Log
+from wgmap.identifiers import DEFAULT_TENANT, TenantId
 from wgmap.limits.token_bucket import RateLimiter
 from wgmap_cluster.interfaces import firewall
 from wgmap_cluster.responder.stream_consumer import StreamConsumer
@@ -27,12 +28,12 @@ class Floods:
     def __init__(self, consumer: StreamConsumer) -> None:
         self._consumer = consumer
         self._limit = RateLimiter(*FLOOD_RATE)
-        self._flooded_at: dict[int, float] = {}  # by tenant
+        self._flooded_at: dict[TenantId, float] = {}
         self._has_flood = asyncio.Event()
 
-    def count(self, tenant: int, time_s: float) -> None:
+    def count(self, tenant: TenantId, time_s: float) -> None:
         """Count a received datagram against its tenant's flood limit, even if it is dropped."""
-        if tenant and not self._limit.allows(tenant, time_s):
+        if tenant != DEFAULT_TENANT and not self._limit.allows(tenant, time_s):
             self._flooded_at[tenant] = time_s
             self._has_flood.set()
 

@@ -11,6 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from math import inf
 
+from wgmap.identifiers import NO_PEER, PeerNumber
 from wgmap.limits.token_bucket import RateLimiter
 from wgmap.lisp.messages import LISP_PORT
 from wgmap.protocol.holding import (
@@ -40,9 +41,11 @@ class _Watch:
     """The heartbeats that this responder has received from the members of one group."""
 
     heard_at: float = -inf  # from any member
-    holder: int = 0
+    holder: PeerNumber = NO_PEER
     holder_ready_at: float = -inf  # The holder's silence counts from here.
-    ready_at: dict[int, float] = field(default_factory=dict)  # by member, while that is ready
+    ready_at: dict[PeerNumber, float] = field(
+        default_factory=dict
+    )  # by member, while that is ready
     proposed_at: float = -inf  # of a claim against the present holder
 
 
@@ -53,7 +56,7 @@ class Holders:
         self._consumer = consumer
         self._gate = gate
         self._counters = counters
-        self._watches: dict[int, _Watch] = {}  # by group
+        self._watches: dict[PeerNumber, _Watch] = {}  # by group
         self._claim_limit = RateLimiter(*CLAIM_RATE)
 
     def serve(self, member: Peer, data: bytes, now: float) -> Iterator[Action]:
@@ -101,7 +104,7 @@ class Holders:
         """Return the heartbeat state of a group, after updating it from the tables."""
         watch = self._watches.setdefault(group.number, _Watch())
         holder = self._consumer.tables.holder(group)
-        number = holder.number if holder else 0
+        number = holder.number if holder else NO_PEER
         # If no member sent a heartbeat, the fault may be this server's, so the timeout restarts.
         if number != watch.holder or now - watch.heard_at > RECENT_S:
             watch.holder = number

@@ -14,6 +14,7 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from wgmap.identifiers import TenantId
 from wgmap.protocol.joining import Answer, Request, ServerRequest, Status, decode, encode
 from wgmap_cluster.membership.membership_file import SavedMembership
 from wgmap_cluster.peer_config import agent_config
@@ -43,7 +44,7 @@ class PendingJoin(NamedTuple):
     command: Join | JoinServer
     source: Source  # of the host's latest request
     proposed_at: float
-    tenant: int
+    tenant: TenantId
 
 
 class Joining:
@@ -56,9 +57,9 @@ class Joining:
         self._gate = gate
         self._counters = counters
         self._pending: dict[int, PendingJoin] = {}  # by proposal number
-        self._searches: dict[int, tuple[Search[Command], Source]] = {}  # by tenant
+        self._searches: dict[TenantId, tuple[Search[Command], Source]] = {}
         self._time = time
-        self._scheduler = TenantScheduler(time)
+        self._scheduler = TenantScheduler[TenantId](time)
         self._last_number = 0  # It counts down, because registrations use the positive numbers.
 
     def serve(self, invitation: str, data: bytes, source: Source, now: float) -> Iterator[Action]:
@@ -92,7 +93,7 @@ class Joining:
         return self._scheduler.next_due()
 
     def _advance(
-        self, tenant: int, search: Search[Command], source: Source, now: float
+        self, tenant: TenantId, search: Search[Command], source: Source, now: float
     ) -> Iterator[Action]:
         """Run one time slice of an address search. At its end, answer or propose the join."""
         command = searches.advance(search)
@@ -108,7 +109,7 @@ class Joining:
             yield from self._propose(command, source, tenant, now)
 
     def _propose(
-        self, command: Join | JoinServer, source: Source, tenant: int, now: float
+        self, command: Join | JoinServer, source: Source, tenant: TenantId, now: float
     ) -> Iterator[Propose]:
         invitation = command.invitation
         if not self._consumer.is_attached:

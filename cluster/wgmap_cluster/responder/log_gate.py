@@ -7,6 +7,7 @@ A command is admitted if it would change the tables, and fits into its tenant's 
 from collections import Counter
 from collections.abc import Hashable
 
+from wgmap.identifiers import DEFAULT_TENANT, TenantId
 from wgmap.limits.token_bucket import RateLimiter
 from wgmap_cluster.responder.stream_consumer import StreamConsumer
 from wgmap_cluster.state.commands import Command, Register
@@ -30,7 +31,7 @@ class LogGate:
         self._pace = RateLimiter(*TENANT_PACE)
         self._senders = RateLimiter(*MODEST_SENDER)
 
-    def admits(self, command: Command, tenant: int, sender: Hashable, now: float) -> bool:
+    def admits(self, command: Command, tenant: TenantId, sender: Hashable, now: float) -> bool:
         """Return whether a host's command changes anything and fits the rate limit for the log.
 
         If so, its cost is charged. Raises commands.RefusedError if the command would be refused.
@@ -40,15 +41,15 @@ class LogGate:
         if not rows:
             return False
         cost = cost_of(command, rows)
-        if isinstance(command, Register) and tenant:
+        if isinstance(command, Register) and tenant != DEFAULT_TENANT:
             # If a change through another server comes first, this one rewrites every mapping.
             mappings = tables.mappings_of(tables.addresses[command.control_address])
             cost = max(cost, cost_of(command, mappings))
         return self.try_charge(cost, tenant, sender, now)
 
-    def try_charge(self, cost: int, tenant: int, sender: Hashable, now: float) -> bool:
+    def try_charge(self, cost: int, tenant: TenantId, sender: Hashable, now: float) -> bool:
         """Charge log bytes to a sender and its tenant, or return False if that exceeds a limit."""
-        if not tenant:
+        if tenant == DEFAULT_TENANT:
             return True
         tables = self._consumer.tables
         is_modest = not self._senders.wait_s(sender, now, cost)

@@ -10,14 +10,15 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from math import inf
 
+from wgmap.identifiers import PeerNumber, TenantId
 from wgmap_cluster.responder.stream_consumer import StreamConsumer
 from wgmap_cluster.responder.subscriptions import Subscriptions
 
 SKIPPED_PER_STEP = 16  # subjects that a change does not concern
 RESUME_INTERVAL_S = 0.02  # between two checks of the agents whose outboxes were full
-UNRECORDED = -3  # the subject that stands for all refused subscriptions of an agent
+UNRECORDED = PeerNumber(-3)  # the subject that stands for all refused subscriptions of an agent
 
-Pair = tuple[int, int]  # a subject and an agent
+Pair = tuple[PeerNumber, PeerNumber]  # a subject and an agent
 
 
 class PolicyRecheck:
@@ -25,10 +26,10 @@ class PolicyRecheck:
 
     def __init__(
         self,
-        tenant: int,
+        tenant: TenantId,
         consumer: StreamConsumer,
-        subscriptions: Subscriptions,
-        free_capacity: Callable[[int], int],
+        subscriptions: Subscriptions[PeerNumber],
+        free_capacity: Callable[[PeerNumber], int],
     ) -> None:
         """Start idle. ``free_capacity`` returns how many more notifications an agent can take."""
         self._consumer = consumer
@@ -36,10 +37,10 @@ class PolicyRecheck:
         self._free_capacity = free_capacity
         self._tenant = tenant
         self._is_whole = False
-        self._peers: set[int] = set()
+        self._peers: set[PeerNumber] = set()
         self._running: Iterator[Pair | None] | None = None
         # By agent: subjects that wait for outbox space. An overflow would lose them all.
-        self._postponed = defaultdict[int, set[int]](set)
+        self._postponed = defaultdict[PeerNumber, set[PeerNumber]](set)
         self._resumed: list[Pair] = []
         self._resume_at = 0.0
 
@@ -47,7 +48,7 @@ class PolicyRecheck:
         """Schedule a policy recheck of all the tenant's subscriptions."""
         self._is_whole = True
 
-    def request(self, peer: int) -> None:
+    def request(self, peer: PeerNumber) -> None:
         """Schedule a policy recheck of the subscriptions from and to one peer."""
         self._peers.add(peer)
 
@@ -92,7 +93,7 @@ class PolicyRecheck:
             self._running = None
             return None
 
-    def _walk(self, peers: set[int], *, is_whole: bool) -> Iterator[Pair | None]:
+    def _walk(self, peers: set[PeerNumber], *, is_whole: bool) -> Iterator[Pair | None]:
         """Yield (peer, subscriber) pairs to check against the policy; None for an empty step."""
         for count, subject in enumerate(self._consumer.tables.numbers_in(self._tenant)):
             if count % SKIPPED_PER_STEP == 0:

@@ -11,6 +11,7 @@ from contextlib import suppress
 from itertools import islice
 from math import inf
 
+from wgmap.identifiers import TenantId
 from wgmap.protocol.assignments import Answer, Notice, decode_report, encode
 from wgmap_cluster.peer_config.agent_config import assignment, is_outdated
 from wgmap_cluster.responder.actions import UNAWAITED, Action, RefusedError, Send
@@ -35,7 +36,7 @@ class Reports:
         self._consumer = consumer
         self._gate = gate
         self._waiting: dict[bytes, HostReport] = {}  # by control address
-        self._waiting_by_tenant = Counter[int]()
+        self._waiting_by_tenant = Counter[TenantId]()
         self._next_batch_at = 0.0
 
     def serve(self, peer: Peer, data: bytes, source: Source, now: float) -> Iterator[Action]:

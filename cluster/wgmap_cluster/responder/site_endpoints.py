@@ -10,6 +10,7 @@ from collections import OrderedDict
 from operator import attrgetter
 from typing import NamedTuple
 
+from wgmap.identifiers import PeerNumber
 from wgmap.protocol.devices import MAX_SITE_AGE_S, SITES_PER_ANSWER, Hint, SiteEndpoint
 
 
@@ -24,14 +25,16 @@ class SiteEndpoints:
     """The last hinted endpoint of each site. Groups and devices are given by their peer numbers."""
 
     def __init__(self) -> None:
-        self._entries: dict[int, dict[int, _Entry]] = {}  # by group and device
-        self._groups: OrderedDict[int, int] = OrderedDict()  # by device; the oldest entry first
+        self._entries: dict[PeerNumber, dict[PeerNumber, _Entry]] = {}  # by group and device
+        self._groups: OrderedDict[PeerNumber, PeerNumber] = (
+            OrderedDict()
+        )  # by device; the oldest entry first
 
     def __len__(self) -> int:
         """Return the number of stored endpoints."""
         return len(self._groups)
 
-    def store(self, group: int, device: int, hint: Hint, now: float) -> None:
+    def store(self, group: PeerNumber, device: PeerNumber, hint: Hint, now: float) -> None:
         """Replace a site's endpoint by that of a hint."""
         self._expire(now)
         if device in self._groups:
@@ -40,7 +43,7 @@ class SiteEndpoints:
         entry = _Entry(hint.key, hint.address, hint.port, now)
         self._entries.setdefault(group, {})[device] = entry
 
-    def page(self, group: int, after: bytes, now: float) -> tuple[SiteEndpoint, ...]:
+    def page(self, group: PeerNumber, after: bytes, now: float) -> tuple[SiteEndpoint, ...]:
         """Return a group's first SITES_PER_ANSWER sites whose keys sort after the given bytes."""
         self._expire(now)
         later = (entry for entry in self._entries.get(group, {}).values() if entry.key > after)
@@ -56,7 +59,7 @@ class SiteEndpoints:
                 return
             self._remove(device)
 
-    def _remove(self, device: int) -> None:
+    def _remove(self, device: PeerNumber) -> None:
         group = self._groups.pop(device)
         del self._entries[group][device]
         if not self._entries[group]:

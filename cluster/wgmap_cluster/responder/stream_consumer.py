@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import islice
 
+from wgmap.identifiers import PeerNumber, TenantId
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.responder.answers import Answers
 from wgmap_cluster.responder.change_feed import ChangeFeed
@@ -32,7 +33,7 @@ from wgmap_cluster.state.rows import (
 )
 from wgmap_cluster.stream.messages import Frame
 
-SERVER_SET = 0  # the subject that stands for the map servers; no peer has this number
+SERVER_SET = PeerNumber(0)  # the subject that stands for the map servers; no peer has this number
 CHUNK_SIZE = 200  # subjects that are compared, or rows that are freed, in one step of about 2 ms
 
 
@@ -43,17 +44,19 @@ class Effects:
     Dictionaries with None values serve as ordered sets.
     """
 
-    changed: dict[int, None] = field(default_factory=dict)  # subjects whose records changed
+    changed: dict[PeerNumber, None] = field(default_factory=dict)  # subjects whose records changed
     withdrawn: list[Mapping] = field(default_factory=list)  # mappings that their peers lost
     added: list[Mapping] = field(default_factory=list)
     revocations: dict[int, Revocation] = field(default_factory=dict)  # new ones, by number
-    removed_peers: dict[int, None] = field(default_factory=dict)  # inactive, deleted or moved
+    removed_peers: dict[PeerNumber, None] = field(
+        default_factory=dict
+    )  # inactive, deleted or moved
     # Peers, and whole tenants, whose agents may have an outdated assignment now.
-    reassigned_peers: dict[int, None] = field(default_factory=dict)
-    reassigned_tenants: set[int] = field(default_factory=set)
+    reassigned_peers: dict[PeerNumber, None] = field(default_factory=dict)
+    reassigned_tenants: set[TenantId] = field(default_factory=set)
     # Peers, and whole tenants, whose policy verdicts may have changed.
-    rechecked_peers: set[int] = field(default_factory=set)
-    rechecked_tenants: set[int] = field(default_factory=set)
+    rechecked_peers: set[PeerNumber] = field(default_factory=set)
+    rechecked_tenants: set[TenantId] = field(default_factory=set)
 
 
 def _collect_effects(tables: Tables, row: Row, effects: Effects) -> None:  # noqa: C901  # a case for each table
@@ -100,7 +103,9 @@ def _collect_mapping_effects(
         effects.added.append(new)
 
 
-def _collect_peer_effects(tables: Tables, number: int, new: Peer | None, effects: Effects) -> None:
+def _collect_peer_effects(
+    tables: Tables, number: PeerNumber, new: Peer | None, effects: Effects
+) -> None:
     old = tables.peers.get(number)
     if new is not None and new.report is not None:
         effects.reassigned_peers[number] = None
@@ -159,7 +164,7 @@ def _enrolled_prefixes(peer: Peer | None) -> set[Place]:
     return {(peer.tenant, prefix) for prefix in peer.spec.prefixes}
 
 
-def _compare_tables(old: Tables, new: Tables, subjects: list[int]) -> Effects:
+def _compare_tables(old: Tables, new: Tables, subjects: list[PeerNumber]) -> Effects:
     """Diff old tables against a snapshot, and return what to tell subscribers of ``subjects``."""
     effects = Effects()
     for subject in subjects:
@@ -225,11 +230,11 @@ class StreamConsumer:
             self.retire(self._loading)
             self._loading = None
 
-    def scale(self, tenant: int) -> float:
+    def scale(self, tenant: TenantId) -> float:
         """Return the factor by which a tenant's quotas exceed the default."""
         return quota.scale(self.tables, tenant)
 
-    def tenants_of(self, frame: Frame) -> Counter[int]:
+    def tenants_of(self, frame: Frame) -> Counter[TenantId]:
         """Count the peer, mapping and policy rows in a batch of changes by tenant, to bill CPU.
 
         The rows of a snapshot are not counted.
@@ -292,14 +297,14 @@ class StreamConsumer:
             case _:
                 pass
 
-    def retire(self, tables: Tables, subjects: Iterable[int] = ()) -> None:
+    def retire(self, tables: Tables, subjects: Iterable[PeerNumber] = ()) -> None:
         """Schedule unused tables to be freed in steps, after a diff against the current ones.
 
         The diff covers ``subjects``, the peers whose subscribers may need a notification.
         """
         self._retired.append(self._compare_and_free(tables, iter(subjects)))
 
-    def _compare_and_free(self, old: Tables, subjects: Iterator[int]) -> Iterator[Effects]:
+    def _compare_and_free(self, old: Tables, subjects: Iterator[PeerNumber]) -> Iterator[Effects]:
         """Diff tables that a snapshot replaced against the current ones, and free them, in steps.
 
         With 100,000 peers, doing either at once would delay lookups for too long.

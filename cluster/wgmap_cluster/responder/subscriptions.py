@@ -11,10 +11,11 @@ from collections import Counter, deque
 from collections.abc import Iterator
 from collections.abc import Set as AbstractSet
 from math import inf
-from typing import TypeAlias
+from typing import Generic, TypeAlias, TypeVar
 
 from msgspec import Struct
 
+from wgmap.identifiers import DEFAULT_TENANT, PeerNumber, TenantId
 from wgmap_cluster.responder.shares import Quota
 from wgmap_cluster.responder.stream_consumer import SERVER_SET
 
@@ -23,22 +24,26 @@ TIMESTAMP_PRECISION_S = 0.01
 COMPACTION_STEPS = 4  # entries that each addition checks while the age queue is too long
 MAX_RECENT = 4096  # subscriptions to peers that are listed for operators
 
+Subject = TypeVar(
+    "Subject", bound=int
+)  # a peer's number, or the number of an EID without a mapping
 
-class Subscription(Struct, frozen=True, gc=False):
+
+class Subscription(Struct, Generic[Subject], frozen=True, gc=False):
     """One agent's subscription to a peer or to the server list. A renewal replaces the object."""
 
-    subject: int
-    agent: int
+    subject: Subject
+    agent: PeerNumber
     started_at: float
     expires_at: float
-    tenant: int = 0  # of the agent
+    tenant: TenantId = DEFAULT_TENANT  # of the agent
     fingerprint: int = 0  # of the last verdict that the agent was told, or is being told
 
 
-_ByAgent: TypeAlias = dict[int, Subscription]  # oldest first
+_ByAgent: TypeAlias = dict[PeerNumber, Subscription[Subject]]  # oldest first
 
 
-class Subscriptions:
+class Subscriptions(Generic[Subject]):
     """The subscribers of each subject, in bounded memory.
 
     Beyond ``max_per_subject``, or the default tenant's quota, the oldest one there is evicted.
@@ -59,29 +64,31 @@ class Subscriptions:
         self._max_per_subject = max_per_subject
         self.quota = quota
         self._max_per_agent = max_per_agent
-        self._by_subject: dict[int, Subscription | _ByAgent] = {}
-        self._count_by_agent: Counter[int] = Counter()
+        self._by_subject: dict[Subject, Subscription[Subject] | _ByAgent[Subject]] = {}
+        self._count_by_agent: Counter[PeerNumber] = Counter()
         # Oldest first. Replaced and removed subscriptions stay here until a sweep drops them.
-        self._age_queue: deque[Subscription] = deque()
-        self._tenants_age_queue: deque[Subscription] = deque()  # Nothing is evicted from this one.
-        self._recent: deque[Subscription] = deque(maxlen=MAX_RECENT)
+        self._age_queue: deque[Subscription[Subject]] = deque()
+        self._tenants_age_queue: deque[Subscription[Subject]] = (
+            deque()
+        )  # Nothing is evicted from this one.
+        self._recent: deque[Subscription[Subject]] = deque(maxlen=MAX_RECENT)
         self._shared_start = 0.0
         self._shared_expiry = 0.0
         self.evicted = 0
         self.evicted_at = -inf
         self.refused = 0
-        self.refused_agents: set[int] = set()
+        self.refused_agents: set[PeerNumber] = set()
 
     def __len__(self) -> int:
         return self.quota.total
 
     def add(
         self,
-        subject: int,
-        agent: int,
+        subject: Subject,
+        agent: PeerNumber,
         now: float,
         expires_at: float,
-        tenant: int = 0,
+        tenant: TenantId = DEFAULT_TENANT,
         fingerprint: int = 0,
     ) -> bool:
         """Subscribe an agent, or extend its subscription, until at least ``expires_at``.
@@ -119,24 +126,24 @@ class Subscriptions:
         self._insert(Subscription(subject, agent, *times, tenant, fingerprint))
         return is_revised
 
-    def discard(self, subject: int, agent: int) -> None:
+    def discard(self, subject: Subject, agent: PeerNumber) -> None:
         """End an agent's subscription to a peer or to the server list, if it has one."""
         if subscription := self.get(subject, agent, -inf):
             self._remove(subscription)
 
-    def agents_of(self, subject: int) -> AbstractSet[int]:
+    def agents_of(self, subject: Subject) -> AbstractSet[PeerNumber]:
         """Return the agents subscribed to a peer, without a copy. Some may have expired."""
         entry = self._by_subject.get(subject, {})
         return entry.keys() if isinstance(entry, dict) else {entry.agent}
 
-    def subscribers(self, subject: int, now: float) -> list[int]:
+    def subscribers(self, subject: Subject, now: float) -> list[PeerNumber]:
         """Remove the expired subscriptions to a peer, and return the agents still subscribed."""
         for subscription in self._of_subject(subject):
             if subscription.expires_at < now:
                 self._remove(subscription)
         return [subscription.agent for subscription in self._of_subject(subject)]
 
-    def get(self, subject: int, agent: int, now: float) -> Subscription | None:
+    def get(self, subject: Subject, agent: PeerNumber, now: float) -> Subscription[Subject] | None:
         """Return an agent's subscription to a peer, or None if it is absent or has expired."""
         entry = self._by_subject.get(subject)
         subscription = entry.get(agent) if isinstance(entry, dict) else entry
@@ -144,17 +151,17 @@ class Subscriptions:
             return None
         return subscription
 
-    def recent(self) -> Iterator[tuple[int, int]]:
+    def recent(self) -> Iterator[tuple[Subject, PeerNumber]]:
         """Yield the newest MAX_RECENT subscriptions as (peer, agent). Some may have expired."""
         for subscription in filter(self._is_current, reversed(self._recent)):
             yield subscription.subject, subscription.agent
 
-    def recent_of(self, subject: int) -> Iterator[tuple[int, int]]:
+    def recent_of(self, subject: Subject) -> Iterator[tuple[Subject, PeerNumber]]:
         """Yield one peer's subscribers as (peer, agent), newest first. Some may have expired."""
         for subscription in reversed(self._of_subject(subject)):
             yield subscription.subject, subscription.agent
 
-    def subjects(self) -> list[int]:
+    def subjects(self) -> list[Subject]:
         """Return the peers that have subscribers, and the server list's number if that has any."""
         return list(self._by_subject)
 
@@ -163,7 +170,7 @@ class Subscriptions:
         self._sweep(self._age_queue, now, count)
         self._sweep(self._tenants_age_queue, now, count)
 
-    def _sweep(self, age_queue: deque[Subscription], now: float, count: int) -> None:
+    def _sweep(self, age_queue: deque[Subscription[Subject]], now: float, count: int) -> None:
         for _ in range(min(count, len(age_queue))):
             subscription = age_queue.popleft()
             if not self._is_current(subscription):
@@ -173,18 +180,18 @@ class Subscriptions:
             else:
                 age_queue.append(subscription)
 
-    def _of_subject(self, subject: int) -> list[Subscription]:
+    def _of_subject(self, subject: Subject) -> list[Subscription[Subject]]:
         entry = self._by_subject.get(subject)
         if entry is None:
             return []
         return list(entry.values()) if isinstance(entry, dict) else [entry]
 
-    def _is_current(self, subscription: Subscription) -> bool:
+    def _is_current(self, subscription: Subscription[Subject]) -> bool:
         """Return whether a subscription is still in the table: neither replaced nor removed."""
         entry = self._by_subject.get(subscription.subject)
         return (entry.get(subscription.agent) if isinstance(entry, dict) else entry) is subscription
 
-    def _insert(self, subscription: Subscription) -> None:
+    def _insert(self, subscription: Subscription[Subject]) -> None:
         subject = subscription.subject
         entry = self._by_subject.get(subject)
         if entry is None:
@@ -195,7 +202,8 @@ class Subscriptions:
             self._by_subject[subject] = {entry.agent: entry, subscription.agent: subscription}
         self._count_by_agent[subscription.agent] += 1
         self.quota.count(subscription.tenant, 1)
-        age_queue = self._tenants_age_queue if subscription.tenant else self._age_queue
+        is_default = subscription.tenant == DEFAULT_TENANT
+        age_queue = self._age_queue if is_default else self._tenants_age_queue
         age_queue.append(subscription)
         if subject != SERVER_SET:
             self._recent.append(subscription)
@@ -211,7 +219,7 @@ class Subscriptions:
             subscription = self._age_queue.popleft()
         self._remove(subscription)
 
-    def _remove(self, subscription: Subscription) -> None:
+    def _remove(self, subscription: Subscription[Subject]) -> None:
         entry = self._by_subject[subscription.subject]
         if isinstance(entry, dict):
             del entry[subscription.agent]

@@ -2,6 +2,7 @@
 
 from typing import NamedTuple
 
+from wgmap.identifiers import DEFAULT_TENANT, PackedPrefix, PeerNumber, TenantId
 from wgmap_cluster.policy.access import DEFAULT_CACHE_SIZE, UNRESTRICTED, Access, Party, Verdict
 from wgmap_cluster.policy.groups import Pool, announced_spec, judged_spec, merged_verdict, pool_of
 from wgmap_cluster.policy.rules import Document
@@ -17,8 +18,8 @@ class _TenantPolicy(NamedTuple):
     """A tenant's decoded policy, and the cached policy attributes of its peers, by number."""
 
     access: Access
-    parties: dict[int, Party]
-    pools: dict[int, Pool]  # of the peers that represent devices
+    parties: dict[PeerNumber, Party]
+    pools: dict[PeerNumber, Pool]  # of the peers that represent devices
 
 
 class Verdicts:
@@ -26,19 +27,19 @@ class Verdicts:
 
     def __init__(self, tables: Tables) -> None:
         self._tables = tables
-        self._tenants: dict[int, _TenantPolicy] = {}
+        self._tenants: dict[TenantId, _TenantPolicy] = {}
 
-    def invalidate_tenant(self, tenant: int) -> None:
+    def invalidate_tenant(self, tenant: TenantId) -> None:
         """Forget a tenant's policy, after it has changed."""
         self._tenants.pop(tenant, None)
 
-    def invalidate_peer(self, tenant: int, peer: int) -> None:
+    def invalidate_peer(self, tenant: TenantId, peer: PeerNumber) -> None:
         """Drop a peer's cached policy attributes, after its row, group or devices changed."""
         if tenant_policy := self._tenants.get(tenant):
             tenant_policy.parties.pop(peer, None)
             tenant_policy.pools.pop(peer, None)
 
-    def access(self, tenant: int) -> Access | None:
+    def access(self, tenant: TenantId) -> Access | None:
         """Return the policy of a tenant, if it has one."""
         if tenant not in self._tables.policies:
             return None
@@ -63,7 +64,7 @@ class Verdicts:
             )
         return access.verdict(parties[subject.number], parties[agent.number])
 
-    def about_prefix(self, owner: int, prefix: bytes, agent: Peer) -> Verdict | None:
+    def about_prefix(self, owner: PeerNumber, prefix: PackedPrefix, agent: Peer) -> Verdict | None:
         """Return the policy verdict about a prefix's owner, or None if the prefix is hidden."""
         subject = self._tables.peers[owner]
         verdict = self.about(subject, agent)
@@ -81,9 +82,9 @@ class Verdicts:
         if pool := pool_of(tenant_policy.access, self._tables, peer):
             tenant_policy.pools[peer.number] = pool
 
-    def _load(self, tenant: int) -> _TenantPolicy:
+    def _load(self, tenant: TenantId) -> _TenantPolicy:
         data = content(self._tables, tenant, self._tables.policies[tenant].digest)
-        cache_size = DEFAULT_CACHE_SIZE if tenant else MAIN_CACHE_SIZE
+        cache_size = MAIN_CACHE_SIZE if tenant == DEFAULT_TENANT else DEFAULT_CACHE_SIZE
         access = Access(Document.decode(data).rule_set, cache_size)
         self._tenants[tenant] = _TenantPolicy(access, {}, {})
         return self._tenants[tenant]

@@ -7,6 +7,7 @@ from itertools import count
 from time import thread_time
 from typing import TypeVar
 
+from wgmap.identifiers import TenantId
 from wgmap.limits.token_bucket import RateLimiter
 
 TENANT_SHARE = 4  # A tenant may have a quarter of what the hosts of all tenants share.
@@ -55,7 +56,7 @@ def has_capacity(capacity: int, total: int, of_tenant: int) -> bool:
     return total < capacity or (total < 2 * capacity and of_tenant < capacity // RESERVE_DIVISOR)
 
 
-def round_robin(items: Iterable[Item], tenant_of: Callable[[Item], int]) -> list[Item]:
+def round_robin(items: Iterable[Item], tenant_of: Callable[[Item], TenantId]) -> list[Item]:
     """Interleave items by tenant, so that truncating the list is fair to all tenants."""
-    ranks = defaultdict[int, Iterator[int]](count)
+    ranks = defaultdict[TenantId, Iterator[int]](count)
     return sorted(items, key=lambda item: next(ranks[tenant_of(item)]))

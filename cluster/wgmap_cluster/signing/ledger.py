@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import msgspec
 from msgspec import Struct
 
+from wgmap.identifiers import DEFAULT_TENANT, PackedPrefix, TenantId
 from wgmap.protocol.trust import Certificate
 from wgmap_cluster.state.prefixes import around, host, last_address
 
@@ -47,11 +48,11 @@ class Settings(Struct, frozen=True):
     """The tenant's settings, as ``wgmap trust init`` has recorded them."""
 
     tenant: str
-    overlay: tuple[bytes, ...]
-    pool: tuple[bytes, ...]
+    overlay: tuple[PackedPrefix, ...]
+    pool: tuple[PackedPrefix, ...]
     domain: str = ""
     fence: str = ""  # the key of the tag whose values keep peers apart
-    instance_id: int = 0  # Unlike the name, it never passes to another tenant.
+    instance_id: TenantId = DEFAULT_TENANT  # Unlike the name, it never passes to another tenant.
 
 
 class Entry(Struct, frozen=True):
@@ -77,7 +78,7 @@ class Entry(Struct, frozen=True):
 class Claim(NamedTuple):
     """A prefix that a valid certificate assigns to a peer."""
 
-    prefix: bytes
+    prefix: PackedPrefix
     peer: int
     name: str
     is_current: bool  # False if the peer is gone, or has another certificate
@@ -228,7 +229,7 @@ class Ledger:
         query = "SELECT peer FROM names WHERE name = ? AND since <= ? ORDER BY since DESC"
         return int(self._value(query, name, serial))
 
-    def claims(self, prefix: bytes) -> list[Claim]:
+    def claims(self, prefix: PackedPrefix) -> list[Claim]:
         """Return the certified prefixes that overlap a prefix: wider ones, then its subnets."""
         wider = [_position(around(prefix[1:], length)) for length in range(prefix[0])]
         marks = ",".join("?" * len(wider))
@@ -253,6 +254,6 @@ class Ledger:
         self.database.execute("REPLACE INTO variables VALUES (?, ?)", (name, value))
 
 
-def _position(prefix: bytes) -> bytes:
+def _position(prefix: PackedPrefix) -> bytes:
     """Return a prefix's sort key (family, address, length), so that its subnets follow it."""
     return bytes((len(prefix),)) + prefix[1:] + prefix[:1]

@@ -12,6 +12,7 @@ from typing import TypeAlias
 
 from msgspec.structs import replace
 
+from wgmap.identifiers import DEFAULT_TENANT, TenantId
 from wgmap_cluster.state.commands import Applied, Note, Origin, Reason, RefusedError
 from wgmap_cluster.state.rows import Audit, Author, Cluster, Row, Tenant, tombstone
 from wgmap_cluster.state.state import State
@@ -33,7 +34,7 @@ CLONED = "cloned"  # the action recorded when an agent reports that two hosts ha
 # (300 s), and recorded again.
 CLONE_SHOWN_S = 900.0
 # The action, the subject and the detail, and the tenant unless the whole cluster is concerned.
-Entry: TypeAlias = tuple[str, str, str] | tuple[str, str, str, int | None]
+Entry: TypeAlias = tuple[str, str, str] | tuple[str, str, str, TenantId | None]
 
 
 def record(
@@ -85,7 +86,7 @@ def _expired(state: State, numbers: Collection[int], capacity: int, added: int) 
     return takewhile(lambda number: _is_old(state, number), islice(numbers, min(excess, 2 * added)))
 
 
-def _surplus(state: State, author: Author, tenant: int | None, added: int) -> Iterator[int]:
+def _surplus(state: State, author: Author, tenant: TenantId | None, added: int) -> Iterator[int]:
     """Yield the oldest audit rows of one author and tenant, to evict so that new ones fit."""
     numbers = state.audit_accounts.get((author, tenant), ())
     capacity = MAX_CLONE_ROWS if author is Author.CLONE else MAX_ROWS
@@ -96,13 +97,13 @@ def _share(tenant: Tenant) -> int:
     return max(TENANT_ROWS, TENANT_ROWS_PER_PEER * tenant.max_peers)
 
 
-def check_reserve(state: State, number: int) -> None:
+def check_reserve(state: State, number: TenantId) -> None:
     """Raise RefusedError if a tenant's audit quota is too full for one more ephemeral host.
 
     There must be room to record the join and every peer's deletion, plus a reserve for operators.
     """
     tenant = state.tenant(number)
-    if tenant is not None and number:
+    if tenant is not None and number != DEFAULT_TENANT:
         deletions = state.peer_counts[number] + 1
         _check_share(state, tenant, 1 + deletions + _share(tenant) // RESERVE_DIVISOR)
 
@@ -132,8 +133,8 @@ def note(state: State, command: Note) -> Applied:
 
 
 def clones(
-    state: State, within_s: float = CLONE_SHOWN_S, tenant: int | None = None
-) -> dict[tuple[int, str], str]:
+    state: State, within_s: float = CLONE_SHOWN_S, tenant: TenantId | None = None
+) -> dict[tuple[TenantId, str], str]:
     """Return the peers whose keys two hosts recently used, by tenant and name, with details."""
     if tenant is None:
         numbers = state.audit_authors.get(Author.CLONE, ())
@@ -143,9 +144,9 @@ def clones(
     newest_first = (state.audit[number] for number in reversed(numbers))
     recent = list(takewhile(lambda row: row.clock > since, newest_first))
     shown = (row for row in reversed(recent) if _is_of_present_tenant(state, row))
-    return {(row.tenant or 0, row.subject): row.detail for row in shown}
+    return {(row.tenant or DEFAULT_TENANT, row.subject): row.detail for row in shown}
 
 
 def _is_of_present_tenant(state: State, row: Audit) -> bool:
-    tenant = state.tenant(row.tenant or 0)
+    tenant = state.tenant(row.tenant or DEFAULT_TENANT)
     return tenant is not None and row.number >= tenant.first_audit

@@ -5,6 +5,7 @@ Rows may arrive in any order.
 
 from typing import NamedTuple
 
+from wgmap.identifiers import TenantId
 from wgmap_cluster.state.rows import Event
 
 
@@ -12,7 +13,7 @@ class FeedHeads(NamedTuple):
     """The newest positions in the cluster's and one tenant's event feed, for a rollback."""
 
     last_number: int
-    tenant: int | None
+    tenant: TenantId | None
     newest: Event | None
 
 
@@ -22,7 +23,7 @@ class EventIndex:
     def __init__(self) -> None:
         self.last_number = 0  # The newest event of the cluster is never removed.
         self.by_serial: dict[tuple[int, int], Event] = {}  # by feed and serial number
-        self._newest: dict[int | None, Event] = {}  # by tenant
+        self._newest: dict[TenantId | None, Event] = {}
 
     def replace(self, old: Event | None, new: Event | None) -> None:
         """Update the index for an event row that was added or removed."""
@@ -38,7 +39,7 @@ class EventIndex:
             if new.number >= self._newest.get(new.tenant, new).number:
                 self._newest[new.tenant] = new
 
-    def heads(self, tenant: int | None) -> FeedHeads:
+    def heads(self, tenant: TenantId | None) -> FeedHeads:
         """Return the feeds' newest positions, which ``restore`` needs to roll an event back."""
         return FeedHeads(self.last_number, tenant, self._newest.get(tenant))
 
@@ -50,12 +51,12 @@ class EventIndex:
         else:
             self._newest[heads.tenant] = heads.newest
 
-    def newest(self, tenant: int) -> Event | None:
+    def newest(self, tenant: TenantId) -> Event | None:
         """Return the last event in a tenant's feed, or None if the feed is empty."""
         event = self._newest.get(tenant)
         return event if event is not None and event.serial >= event.first_serial else None
 
-    def of_tenant(self, tenant: int, serial: int) -> Event | None:
+    def of_tenant(self, tenant: TenantId, serial: int) -> Event | None:
         """Return a tenant's event by its serial number, unless the tenant's feed has dropped it."""
         newest = self.newest(tenant)
         if newest is None or serial < newest.first_serial:

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 from hashlib import blake2b
 from typing import NamedTuple
 
+from wgmap.identifiers import PackedPrefix, TenantId
 from wgmap_cluster.state import commands
 from wgmap_cluster.state.audit import CONTINUED
 from wgmap_cluster.state.rows import (
@@ -64,13 +65,13 @@ _EVENT_OF_AUDIT_ACTION = {
 class _Change(NamedTuple):
     """The fields of an ``Event`` that say what has happened."""
 
-    tenant: int | None
+    tenant: TenantId | None
     tenant_name: str
     wall: str | int
     kind: str
     subject: str
     detail: str = ""
-    prefixes: tuple[bytes, ...] = ()
+    prefixes: tuple[PackedPrefix, ...] = ()
     seen_s: int | None = None
 
 
@@ -97,7 +98,7 @@ def _next_event(state: State, change: _Change, previous: Event | None) -> Event:
     return Event(number, *change, feed, serial, first_serial)
 
 
-def _capacity(state: State, tenant: int) -> int:
+def _capacity(state: State, tenant: TenantId) -> int:
     if state.tenant(tenant) is None:
         return 0
     return min(MAX_EVENTS, TENANT_EVENTS + state.peer_counts[tenant])
@@ -161,7 +162,7 @@ def _presence_changes(state: State, rows: Sequence[Row], wall: int) -> Iterator[
 def _mapping_changes(
     state: State, rows: Sequence[Row], wall: int, removal_kind: str
 ) -> Iterator[_Change]:
-    by_kind: dict[str, list[bytes]] = {}
+    by_kind: dict[str, list[PackedPrefix]] = {}
     for row in rows:
         match row:
             case Mapping():
@@ -175,6 +176,6 @@ def _mapping_changes(
                     yield _Change(peer.tenant, label, wall, kind, peer.name, detail, listed)
                 by_kind = {}
             case Tombstone(table, (_, bytes(prefix))) if table == table_of(Mapping):
-                by_kind.setdefault(removal_kind, []).append(prefix)
+                by_kind.setdefault(removal_kind, []).append(PackedPrefix(prefix))
             case _:
                 pass

@@ -11,6 +11,7 @@ revoked or deleted.
 
 from dataclasses import dataclass
 
+from wgmap.identifiers import PackedPrefix
 from wgmap_cluster.state.peer_spec import MAX_PROOF_BYTES, PeerSpec
 from wgmap_cluster.state.rows import Invitation, Mapping, Peer, Policy, PolicyPiece, Revocation
 
@@ -85,6 +86,6 @@ def _spec_bytes(spec: PeerSpec) -> int:
     return size + COPIES * len(spec.certificate)
 
 
-def _revocation_bytes(prefixes: tuple[bytes, ...]) -> int:
+def _revocation_bytes(prefixes: tuple[PackedPrefix, ...]) -> int:
     """Return the memory cost of a revocation, and of the Map-Versions kept for its prefixes."""
     return REVOCATION + (LISTED_PREFIX + VERSION_FLOOR) * len(prefixes)

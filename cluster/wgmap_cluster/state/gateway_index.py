@@ -2,6 +2,7 @@
 
 from collections import defaultdict
 
+from wgmap.identifiers import TenantId
 from wgmap_cluster.state.rows import Tenant, Token
 
 
@@ -10,8 +11,10 @@ class GatewayIndex:
 
     def __init__(self) -> None:
         """Create an empty index."""
-        self.slots = defaultdict[str, dict[int, int]](dict)  # the numbers of tenants, by slot
-        self.chosen_by = defaultdict[str, set[int]](set)  # tenants, which need not be placed yet
+        self.slots = defaultdict[str, dict[int, TenantId]](dict)  # the numbers of tenants, by slot
+        self.chosen_by = defaultdict[str, set[TenantId]](
+            set
+        )  # tenants, which need not be placed yet
         self.tokens = defaultdict[str, set[str]](set)
 
     def replace(self, old: Tenant | Token | None, new: Tenant | Token | None) -> None:

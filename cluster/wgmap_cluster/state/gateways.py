@@ -5,6 +5,7 @@
 
 from msgspec.structs import replace
 
+from wgmap.identifiers import PeerNumber
 from wgmap.protocol.shared_gateways import (
     LINK_NETWORK,
     REPORT_INTERVAL_S,
@@ -183,7 +184,10 @@ def _managed_peers(
             replace(peer, spec=replace(peer.spec, certificate=certificate))
             for peer, certificate in zip(requested, command.signed.certificates, strict=True)
         ]
-    return [peers.new_row(state, peer, number) for number, peer in enumerate(requested, group)]
+    return [
+        peers.new_row(state, peer, PeerNumber(number))
+        for number, peer in enumerate(requested, group)
+    ]
 
 
 def _claim_name(state: State, peer: Peer) -> list[Row]:

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 
 from sortedcontainers import SortedList
 
+from wgmap.identifiers import NO_PEER, PeerNumber, TenantId
 from wgmap_cluster.state.rows import Invitation
 
 
@@ -16,9 +17,9 @@ class InvitationIndex:
 
     def __init__(self) -> None:
         """Create an empty index of invitations."""
-        self.keys = Counter[int]()  # by tenant
-        self.open_keys = Counter[int]()  # by tenant
-        self.open_signed = Counter[int]()  # invitations with a certificate, by tenant
+        self.keys = Counter[TenantId]()
+        self.open_keys = Counter[TenantId]()
+        self.open_signed = Counter[TenantId]()  # invitations with a certificate, by tenant
         self.all_open_keys = 0
         self._by_tenant = SortedList()  # tenant, whether it is open, expiry, ID
         self._closed = SortedList()  # expiry, ID
@@ -45,17 +46,17 @@ class InvitationIndex:
             if not ids:
                 del self._open_by_target[target]
 
-    def of_tenant(self, tenant: int) -> Iterator[str]:
+    def of_tenant(self, tenant: TenantId) -> Iterator[str]:
         """Yield all invitations of a tenant."""
         return (key[-1] for key in self._by_tenant.irange((tenant,), (tenant + 1,)))
 
-    def closed(self, tenant: int | None = None) -> Iterator[str]:
+    def closed(self, tenant: TenantId | None = None) -> Iterator[str]:
         """Yield a tenant's or all used, withdrawn or expired invitations, in order of expiry."""
         if tenant is None:
             return (key[-1] for key in self._closed)
         return (key[-1] for key in self._by_tenant.irange((tenant,), (tenant, True)))
 
-    def open_for(self, tenant: int | None, name: str, peer: int = 0) -> list[str]:
+    def open_for(self, tenant: TenantId | None, name: str, peer: PeerNumber = NO_PEER) -> list[str]:
         """Return the IDs of the open invitations for a name or a peer.
 
         ``tenant`` is None for the invitations of map servers.
@@ -64,7 +65,7 @@ class InvitationIndex:
         return sorted(set[str]().union(*found))
 
 
-def _targets(tenant: int | None, name: str, peer: int) -> Iterator[object]:
+def _targets(tenant: TenantId | None, name: str, peer: PeerNumber) -> Iterator[object]:
     if "{" not in name:
         yield tenant, name if tenant is None else name.lower()
     if peer:

@@ -13,6 +13,7 @@ For all other agents the three are the same: a revocation of the peer's ID (``pe
 
 from msgspec.structs import replace
 
+from wgmap.identifiers import TenantId
 from wgmap_cluster.state import commands
 from wgmap_cluster.state.audit import record
 from wgmap_cluster.state.commands import Applied, Origin, Reason, RefusedError
@@ -106,7 +107,7 @@ def _end(state: State, peer: Peer, new: Row, cause: Cause, origin: Origin) -> Ap
     return Applied((*rows, *record(state, origin, entry, cluster=cluster)))
 
 
-def _find(state: State, name: str, tenant: int) -> Peer:
+def _find(state: State, name: str, tenant: TenantId) -> Peer:
     peer = state.peer(name, tenant)
     if peer is None:
         raise RefusedError(Reason.UNKNOWN_PEER, name)

@@ -8,6 +8,7 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
+from wgmap.identifiers import PeerNumber, TenantId
 from wgmap.protocol.shared_gateways import LINK_NETWORK, SEATS
 from wgmap_cluster.state.commands import Reason, RefusedError
 from wgmap_cluster.state.groups import with_sites
@@ -174,7 +175,7 @@ def check_rows(state: State, rows: Collection[Row], *, by_tenant: bool) -> None:
             _refuse_managed(state, row.spec.group)
 
 
-def is_leaving(state: State, tenant: int) -> bool:
+def is_leaving(state: State, tenant: TenantId) -> bool:
     """Return whether a tenant is being removed from its shared gateway."""
     placement = state.placement(tenant)
     return placement is not None and placement.leaving
@@ -191,7 +192,7 @@ def _fixed_for_operator(peer: Peer) -> object:
     return peer.name, peer.tenant, peer.control_key, peer.revoked, spec, bool(peer.spec.certificate)
 
 
-def _refuse_managed(state: State, number: int) -> None:
+def _refuse_managed(state: State, number: PeerNumber) -> None:
     peer = state.peers.get(number)
     if peer is not None and state.is_managed(peer):
         advice = "the cluster's operator uses wgmap tenant set --gateway or --gateway-exit"

@@ -9,6 +9,7 @@ from hashlib import sha256
 
 from msgspec.structs import replace
 
+from wgmap.identifiers import TenantId
 from wgmap_cluster.state import commands
 from wgmap_cluster.state.audit import record
 from wgmap_cluster.state.commands import Applied, Reason, RefusedError
@@ -39,7 +40,7 @@ def in_seconds(wall: str) -> str:
     return seconds + rest.lstrip("0123456789")
 
 
-def content(state: State, tenant: int, digest: bytes) -> bytes:
+def content(state: State, tenant: TenantId, digest: bytes) -> bytes:
     """Return the bytes of a policy or an upload, reassembled from its chunks."""
     return b"".join(row.data for row in state.policy_chunks_of(tenant) if row.digest == digest)
 
@@ -83,5 +84,5 @@ def set_policy(state: State, command: commands.SetPolicy) -> Applied:
     return Applied((row, *_discard_chunks(state, number, {command.digest}), *audit_rows))
 
 
-def _discard_chunks(state: State, tenant: int, kept: set[bytes]) -> list[Row]:
+def _discard_chunks(state: State, tenant: TenantId, kept: set[bytes]) -> list[Row]:
     return [tombstone(row) for row in state.policy_chunks_of(tenant) if row.digest not in kept]

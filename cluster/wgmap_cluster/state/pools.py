@@ -7,6 +7,7 @@ address of the same *host number* in each family, so the smaller family limits t
 from collections.abc import Callable, Generator
 from typing import NamedTuple, TypeAlias, TypeVar
 
+from wgmap.identifiers import PackedPrefix, TenantId
 from wgmap_cluster.state.commands import Reason, RefusedError
 from wgmap_cluster.state.prefixes import Prefixes, count_from, nth_host, overlaps, size
 from wgmap_cluster.state.rows import Allocation, Place
@@ -53,7 +54,9 @@ class Numbering(NamedTuple):
 
     pool: Pool
     last: int  # the number that was assigned last
-    count_taken: Callable[[bytes], int]  # how many addresses are taken, from the given one on
+    count_taken: Callable[
+        [PackedPrefix], int
+    ]  # how many addresses are taken, from the given one on
 
     def search(self) -> Search[int]:
         """Return a position in the address pool that is free in each IP family, or 0 if none is.
@@ -90,7 +93,7 @@ class Numbering(NamedTuple):
         return max(min(self.count_taken(address), left) for address, left in located)
 
 
-def pool_of(state: State, tenant: int) -> Pool:
+def pool_of(state: State, tenant: TenantId) -> Pool:
     """Return a tenant's address pool: the configured one, or else the default from its overlay."""
     row = state.tenant(tenant)
     ranges = row.pool if row else ()
@@ -102,7 +105,7 @@ def default_ranges(overlay: Prefixes) -> Prefixes:
     return tuple({len(prefix): prefix for prefix in reversed(overlay)}.values())
 
 
-def host_numbering(state: State, tenant: int) -> Numbering:
+def host_numbering(state: State, tenant: TenantId) -> Numbering:
     """Return the address allocator for the hosts that join a tenant."""
     return Numbering(
         pool_of(state, tenant),
@@ -111,7 +114,7 @@ def host_numbering(state: State, tenant: int) -> Numbering:
     )
 
 
-def _usable(pool_range: bytes) -> int:
+def _usable(pool_range: PackedPrefix) -> int:
     """Count a range's addresses without the first and the last, which IPv4 reserves."""
     return max(size(pool_range) - 2, 0)
 
@@ -120,7 +123,7 @@ def _capacity(ranges: Prefixes) -> int:
     return sum(map(_usable, ranges))
 
 
-def _locate(ranges: Prefixes, number: int) -> tuple[bytes, int]:
+def _locate(ranges: Prefixes, number: int) -> tuple[PackedPrefix, int]:
     """Return the pool's Nth address, and how many addresses its range has from there on."""
     for pool_range in ranges:
         if number <= _usable(pool_range):

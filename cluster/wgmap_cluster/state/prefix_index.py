@@ -8,6 +8,7 @@ from socket import AF_INET, AF_INET6
 
 import pytricia
 
+from wgmap.identifiers import PackedPrefix, TenantId
 from wgmap_cluster.state.prefixes import is_host, last_address
 from wgmap_cluster.state.rows import Place
 
@@ -23,7 +24,7 @@ class Networks:
 
     def __init__(self) -> None:
         """Create an empty index of networks."""
-        self._tries: dict[tuple[int, int], pytricia.PyTricia] = {}
+        self._tries: dict[tuple[TenantId, int], pytricia.PyTricia] = {}
 
     def update(self, place: Place, delta: int) -> None:
         """Record that a prefix was added (``delta`` is 1) or removed (-1)."""
@@ -50,16 +51,16 @@ class Networks:
             yield tenant, prefix
 
 
-def sort_key(prefix: bytes) -> bytes:
+def sort_key(prefix: PackedPrefix) -> bytes:
     """Return a prefix's sort key, address then length, so that its subnets directly follow it."""
     return prefix[1:] + prefix[:1]
 
 
-def prefix_of(key: bytes) -> bytes:
+def prefix_of(key: bytes) -> PackedPrefix:
     """Return the prefix that has this ``sort_key``."""
-    return key[-1:] + key[:-1]
+    return PackedPrefix(key[-1:] + key[:-1])
 
 
-def upper_bound(prefix: bytes) -> bytes:
+def upper_bound(prefix: PackedPrefix) -> bytes:
     """Return a sort key above those of all subnets of ``prefix``, and below all later ones."""
     return last_address(prefix) + AFTER_ALL_LENGTHS

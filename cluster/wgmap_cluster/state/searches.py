@@ -10,6 +10,7 @@ from contextlib import suppress
 import msgspec
 from msgspec.structs import replace
 
+from wgmap.identifiers import PeerNumber
 from wgmap_cluster.state import groups, invitations, peers, pools
 from wgmap_cluster.state.commands import (
     MAX_INVITATIONS,
@@ -70,7 +71,9 @@ def _number_devices(state: State, command: Enrol) -> Search[Enrol]:
         for position, requested in enumerate(command.peers):
             existing = state.peer(requested.name, requested.tenant)
             if existing is None or existing.revoked:
-                peer = peers.new_row(state, requested, state.cluster.last_peer + 1 + position)
+                peer = peers.new_row(
+                    state, requested, PeerNumber(state.cluster.last_peer + 1 + position)
+                )
                 number = yield from admission.search(peer)
                 completed[position] = replace(requested, host_number=number)
                 admission.admit(peer, host_number=number)

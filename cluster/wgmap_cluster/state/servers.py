@@ -5,6 +5,7 @@ from hashlib import sha256
 
 from msgspec.structs import replace
 
+from wgmap.identifiers import PackedPrefix
 from wgmap_cluster.state import cluster_keys, commands
 from wgmap_cluster.state.audit import record
 from wgmap_cluster.state.commands import MAX_SERVERS, Applied, Reason, RefusedError
@@ -17,7 +18,7 @@ MESH_NETWORK = bytes.fromhex("fd77 676d 6d65 0000")  # the upper half of all mes
 _MAX_NUMBER_DIGITS = 4
 
 
-def addresses(control_prefix: bytes, name: str) -> tuple[bytes, bytes]:
+def addresses(control_prefix: PackedPrefix, name: str) -> tuple[bytes, bytes]:
     """Return the mesh address and the control address of the server ``name``.
 
     They depend only on the name, so a server keeps them when it is replaced or restored. They end

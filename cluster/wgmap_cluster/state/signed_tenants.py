@@ -7,6 +7,7 @@ read nor verify certificates, so these checks only prevent mistakes, and no host
 
 from collections.abc import Iterable
 
+from wgmap.identifiers import PackedPrefix, PeerNumber, TenantId
 from wgmap_cluster.state.commands import Origin, Reason, RefusedError
 from wgmap_cluster.state.prefixes import is_covered, text
 from wgmap_cluster.state.rows import Invitation, Peer, Role, Row, Tenant
@@ -40,7 +41,7 @@ def _needs_check(state: State, row: Peer | Invitation) -> bool:
     return bool(row.spec.certificate) or state.is_signed(row.tenant)
 
 
-def _check_changeover(state: State, tenant: int, origin: Origin) -> None:
+def _check_changeover(state: State, tenant: TenantId, origin: Origin) -> None:
     """Let only admins turn a tenant in use into a signed one: it stops unsigned enrolment."""
     is_in_use = state.peer_counts[tenant] or state.invitation_index.open_keys[tenant]
     if state.is_signed(tenant) or not is_in_use:
@@ -100,7 +101,9 @@ def _check_invitation(state: State, row: Invitation) -> None:
     _check_not_nested(state, row.tenant, prefixes, row.replaces)
 
 
-def _check_not_nested(state: State, tenant: int, prefixes: Iterable[bytes], number: int) -> None:
+def _check_not_nested(
+    state: State, tenant: TenantId, prefixes: Iterable[PackedPrefix], number: PeerNumber
+) -> None:
     """Refuse nested prefixes, because the wider one's certificate would cover the narrower one."""
     managed = [peer.number for peer in state.managed_peers(tenant)]
     own = managed if number in managed else [number]  # A shared gateway's members are in its pool.

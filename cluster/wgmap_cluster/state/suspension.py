@@ -12,6 +12,7 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
+from wgmap.identifiers import NO_PREFIX, PackedPrefix, PeerNumber, TenantId
 from wgmap_cluster.state import commands
 from wgmap_cluster.state.audit import record
 from wgmap_cluster.state.commands import Applied, Reason, RefusedError
@@ -46,7 +47,7 @@ def suspend_tenant(state: State, command: commands.SuspendTenant) -> Applied:
     return Applied((new, *record(state, command.origin, (action, old.name, "", old.number))))
 
 
-def acting_tenant(state: State, command: commands.Command) -> int | None:
+def acting_tenant(state: State, command: commands.Command) -> TenantId | None:
     """Return the tenant whose token, user or invitation issued a command; None for all others."""
     if isinstance(command, commands.Join):
         invitation = state.invitations.get(command.invitation)
@@ -58,7 +59,7 @@ def acting_tenant(state: State, command: commands.Command) -> int | None:
     return token.tenant if token else None
 
 
-def check_tenant(state: State, tenant: int) -> None:
+def check_tenant(state: State, tenant: TenantId) -> None:
     """Raise RefusedError if a tenant is suspended, for it may then change nothing.
 
     It may not even delete a host, which needs its control tunnel to learn of the suspension.
@@ -85,7 +86,7 @@ def check_rows(state: State, rows: Collection[Row]) -> None:
                 refuse_locked(state, owner, prefix)
 
 
-def refuse_locked(state: State, number: int, prefix: bytes = b"") -> None:
+def refuse_locked(state: State, number: PeerNumber, prefix: PackedPrefix = NO_PREFIX) -> None:
     """Raise RefusedError if the cluster's operator has suspended, and so locked, a peer.
 
     If ``prefix`` is given, the error message names it as belonging to that peer.

@@ -5,6 +5,7 @@ from typing import Any, Literal, TypeAlias
 
 from sortedcontainers import SortedList
 
+from wgmap.identifiers import TenantId
 from wgmap_cluster.state.rows import Peer, Token, VersionFloor
 
 Part: TypeAlias = Literal["host", "device", "group", "floor", "token"]
@@ -19,7 +20,7 @@ class TenantIndex:
 
     def __init__(self) -> None:
         """Create an empty index."""
-        self._keys: dict[tuple[int | None, Part], SortedList] = {}  # No list is empty.
+        self._keys: dict[tuple[TenantId | None, Part], SortedList] = {}  # No list is empty.
 
     def replace(self, old: _Indexed | None, new: _Indexed | None) -> None:
         """Update the index for a row that replaces another. Either may be None."""
@@ -35,13 +36,13 @@ class TenantIndex:
                 self._keys[_list_of(new)] = SortedList()
             self._keys[_list_of(new)].add(new.key)
 
-    def keys(self, tenant: int, *parts: Part) -> Iterator[Any]:
+    def keys(self, tenant: TenantId, *parts: Part) -> Iterator[Any]:
         """Yield the primary keys of a tenant's rows of these kinds. The state must not change."""
         for part in parts:
             yield from self._keys.get((tenant, part), ())
 
 
-def _list_of(row: _Indexed) -> tuple[int | None, Part]:
+def _list_of(row: _Indexed) -> tuple[TenantId | None, Part]:
     if isinstance(row, Peer):
         return row.tenant, row.spec.kind
     return row.tenant, "token" if isinstance(row, Token) else "floor"

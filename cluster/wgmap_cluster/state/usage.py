@@ -16,6 +16,7 @@ from operator import attrgetter
 
 from msgspec.structs import asdict, astuple
 
+from wgmap.identifiers import TenantId
 from wgmap_cluster.state.commands import (
     MAX_READINGS,
     MAX_SERVERS,
@@ -35,12 +36,12 @@ SLACK_S = 60  # of a link's unused time are kept, for reports that are late and 
 _BY_LAST_GROWTH = attrgetter("last_reading")
 
 
-def totals_of(state: State, tenant: int) -> Traffic:
+def totals_of(state: State, tenant: TenantId) -> Traffic:
     """Return a tenant's total traffic through relays and shared gateways, in bytes."""
     return state.usage.get(tenant, Usage(tenant)).totals
 
 
-def describe_totals(state: State, tenant: int) -> str:
+def describe_totals(state: State, tenant: TenantId) -> str:
     """Format the totals that are not 0, for the audit trail."""
     totals = asdict(totals_of(state, tenant))
     return ", ".join(f"{name} {count} bytes" for name, count in totals.items() if count)
@@ -60,7 +61,7 @@ def record_usage(state: State, command: RecordUsage) -> Applied:
 
     The result counts the tenants whose totals were updated.
     """
-    by_tenant: dict[int, list[Reading]] = {}
+    by_tenant: dict[TenantId, list[Reading]] = {}
     for reading in command.readings:
         if _is_news(state, reading):
             by_tenant.setdefault(reading.tenant, []).append(reading)
@@ -70,7 +71,7 @@ def record_usage(state: State, command: RecordUsage) -> Applied:
     return Applied(tuple(rows), sum(isinstance(row, Usage) for row in rows))
 
 
-def uncounted(state: State, command: RecordUsage) -> list[int]:
+def uncounted(state: State, command: RecordUsage) -> list[TenantId]:
     """Return the tenants whose reported byte counters have not been added to their totals."""
     return [reading.tenant for reading in command.readings if _is_news(state, reading)]
 
@@ -83,7 +84,7 @@ def _is_news(state: State, reading: Reading) -> bool:
 
 
 def _add_readings(
-    state: State, tenant: int, command: RecordUsage, readings: list[Reading]
+    state: State, tenant: TenantId, command: RecordUsage, readings: list[Reading]
 ) -> list[Row]:
     """Return the rows that add a machine's byte counters to one tenant's traffic totals.
 
@@ -114,7 +115,9 @@ def _add_readings(
     return [*rows, usage]
 
 
-def _idle_since_s(state: State, tenant: int, epochs: Iterable[Epoch], command: RecordUsage) -> int:
+def _idle_since_s(
+    state: State, tenant: TenantId, epochs: Iterable[Epoch], command: RecordUsage
+) -> int:
     """Return the Unix time up to which a gateway machine's traffic for a tenant is accounted for.
 
     The time since then limits how many new bytes the machine can plausibly report.

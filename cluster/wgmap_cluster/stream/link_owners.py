@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 from wgmap.addresses import Endpoint
 from wgmap.errors import WgmapError
+from wgmap.identifiers import TenantId
 from wgmap.net import unix
 
 SOCKET_NAME = "tls.sock"  # in the state directory
@@ -29,7 +30,7 @@ MAX_DATAGRAM_BYTES = _OWNERS_PER_DATAGRAM * _OWNER.size
 class Owner(NamedTuple):
     """The tenant and the control tunnel that use a TLS link."""
 
-    tenant: int
+    tenant: TenantId
     tunnel: int  # the replica's hash of its public key
 
 

@@ -14,6 +14,7 @@ from math import ceil
 
 import msgspec
 
+from wgmap.identifiers import DEFAULT_TENANT, TenantId
 from wgmap.limits.token_bucket import RateLimiter
 from wgmap_cluster.state.commands import Command
 from wgmap_cluster.state.quota import scale
@@ -62,9 +63,11 @@ class LogShare:
         self._unreserved = RateLimiter(rate / 2, burst // 2)
         self._max_charge = burst // 4  # so that the largest command passes in the largest cluster
 
-    def take(self, state: State, number: int, cost: int, now: float, *, is_urgent: bool) -> float:
+    def take(
+        self, state: State, number: TenantId, cost: int, now: float, *, is_urgent: bool
+    ) -> float:
         """Charge a tenant for log bytes and return 0, or return the seconds that it must wait."""
-        if state.tenant(number) is None or not number:
+        if state.tenant(number) is None or number == DEFAULT_TENANT:
             return 0.0
         charge = min(
             ceil(cost * max(1, len(state.servers)) / scale(state, number)), self._max_charge

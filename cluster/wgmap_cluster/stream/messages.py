@@ -19,6 +19,7 @@ from msgspec import Struct
 from typing_extensions import TypedDict
 
 from wgmap.daemon.metrics.histogram import Buckets
+from wgmap.identifiers import PeerNumber, TenantId
 from wgmap.net import unix
 from wgmap_cluster.log.interface import LogStatus, Proposal
 from wgmap_cluster.log.voters import Member
@@ -99,7 +100,7 @@ class ProposeResult(Message, frozen=True, tag=5):
 class Cloned(Message, frozen=True, tag=11):
     """From the responder: a peer reports that another host uses the same keys."""
 
-    peer: int
+    peer: PeerNumber
     address: bytes  # of an endpoint that the peer registers, or b""
 
 
@@ -119,8 +120,8 @@ class BarrierDone(Message, frozen=True, tag=7):
 class Contact(Struct, frozen=True, array_like=True):
     """A record that ``agent`` was notified about the peer ``subject``. Both are peer numbers."""
 
-    agent: int
-    subject: int
+    agent: PeerNumber
+    subject: PeerNumber
     age_s: float
     state: str  # acknowledged, pending or timed_out
 
@@ -129,8 +130,8 @@ class ContactsQuery(Message, frozen=True, tag=8):
     """From the replica: a query for the tunnel setups of ``peer`` with ``other``; 0 matches all."""
 
     number: int
-    peer: int
-    other: int
+    peer: PeerNumber
+    other: PeerNumber
     limit: Annotated[int, msgspec.Meta(ge=0)]
 
 
@@ -145,7 +146,7 @@ class PairsQuery(Message, frozen=True, tag=17):
     """From the replica: a query for one page of a tenant's pairs of peers that are in contact."""
 
     number: int
-    tenant: int
+    tenant: TenantId
     after: tuple[int, int] = (0, 0)  # from the last page
 
 
@@ -153,14 +154,14 @@ class PairsReply(Message, frozen=True, tag=18):
     """From the responder: the reply to ``PairsQuery``. Each pair is a peer and its subscriber."""
 
     number: int
-    pairs: tuple[tuple[int, int], ...]
+    pairs: tuple[tuple[PeerNumber, PeerNumber], ...]
     after: tuple[int, int] | None  # for the next page; None on the last one
 
 
 class DeviceUsage(Struct, frozen=True, gc=False, array_like=True):
     """The byte counters that a gateway's member has last reported for a device."""
 
-    member: int  # the sender of the hint
+    member: PeerNumber  # the sender of the hint
     bytes_in: int
     bytes_out: int
     at: float  # CLOCK_BOOTTIME seconds; in a reply, the age in seconds
@@ -170,14 +171,14 @@ class DeviceUsageQuery(Message, frozen=True, tag=30):
     """From the replica: a query for the byte counters that gateways reported for some devices."""
 
     number: int
-    devices: tuple[int, ...]
+    devices: tuple[PeerNumber, ...]
 
 
 class DeviceUsageReply(Message, frozen=True, tag=31):
     """From the responder: the reply to ``DeviceUsageQuery``, without unreported devices."""
 
     number: int
-    by_device: dict[int, DeviceUsage]
+    by_device: dict[PeerNumber, DeviceUsage]
 
 
 class ResponderNote(Message, frozen=True, tag=10):
@@ -185,7 +186,9 @@ class ResponderNote(Message, frozen=True, tag=10):
 
     counters: dict[str, int]
     histograms: dict[str, Buckets] = {}
-    heard: tuple[int, ...] = ()  # the hosts and devices with a sign of life since the last note
+    heard: tuple[
+        PeerNumber, ...
+    ] = ()  # the hosts and devices with a sign of life since the last note
 
 
 class Call(Message, frozen=True, tag=12):

@@ -20,6 +20,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from wgmap.addresses import Endpoint
+from wgmap.identifiers import DEFAULT_TENANT, TenantId
 from wgmap.limits.fair_queue import FairQueue
 from wgmap.limits.sources import source_of
 from wgmap.limits.token_bucket import RateLimiter
@@ -53,7 +54,7 @@ class Connection(ClientSocket):
         super().__init__(accepted, remote, now)
         self.block = source_of(remote.address, port=remote.port)
         self.endpoint: Endpoint | None = None  # from which WireGuard gets its messages
-        self.tenant = 0  # until it is claimed
+        self.tenant = DEFAULT_TENANT  # until it is claimed
         self.tunnel = 0
         self.credit_bytes = ANONYMOUS_CREDIT_BYTES
         self.answered_at = now  # by WireGuard, once the connection is admitted
@@ -106,7 +107,7 @@ class Connections(Acceptor[Connection]):
     def on_owners(self, owners: Mapping[Endpoint, Owner]) -> None:
         """Assign connections to their tunnels' tenants, and close those over a tenant's quota."""
         endpoints = {owner.tunnel: endpoint for endpoint, owner in owners.items()}
-        held = Counter[int]()
+        held = Counter[TenantId]()
         for _, connection in self._admitted:
             if connection.entry in self._unclaimed:
                 continue
@@ -122,7 +123,7 @@ class Connections(Acceptor[Connection]):
             connection.tenant = tenant
             connection.tunnel = tunnel
             held[tenant] += 1
-            if tenant and TENANT_SHARE * held[tenant] > self._max_admitted:
+            if tenant != DEFAULT_TENANT and TENANT_SHARE * held[tenant] > self._max_admitted:
                 self._end(connection)
 
     def expire(self, now: float) -> None:

@@ -19,6 +19,7 @@ from aiohttp import web, web_ws
 from wgmap.addresses import Endpoint
 from wgmap.clock import now
 from wgmap.daemon.log import Log
+from wgmap.identifiers import DEFAULT_TENANT
 from wgmap.limits.token_bucket import RateLimiter
 from wgmap.net import tls_link
 from wgmap_cluster.listeners.acceptor import start_tls
@@ -108,9 +109,10 @@ class Listener:
     async def _on_client_message(self, connection: Connection, message: bytes) -> None:
         self._connections.on_client_message(connection, len(message))
         cost = 1 if message.startswith(tls_link.DATA) else HANDSHAKE_COST
-        if not connection.tenant and self._reserves.allows(connection.block, now(), cost):
+        is_default = connection.tenant == DEFAULT_TENANT
+        if is_default and self._reserves.allows(connection.block, now(), cost):
             return
-        payer = connection.tenant or connection.source
+        payer = connection.source if is_default else connection.tenant
         self._message_limit.charge(payer, now(), cost)
         if debt_s := self._message_limit.debt_s(payer, now()):
             await asyncio.sleep(debt_s)  # The unread messages make TCP slow the client down.

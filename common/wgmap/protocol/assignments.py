@@ -14,6 +14,7 @@ from typing import Annotated, TypeAlias
 import msgspec
 from msgspec import Meta, Struct
 
+from wgmap.identifiers import DEFAULT_TENANT, PackedPrefix, PeerId, TenantId
 from wgmap.protocol import extension
 from wgmap.protocol.devices import DEVICE_PORT
 
@@ -21,7 +22,7 @@ MESSAGE = extension.header(1902)  # the type and sub-type, which start each mess
 MAX_ROUTES = 16  # that a host offers
 MAX_REFUSAL = 300  # characters
 DIGEST_BYTES = 16
-_Prefix = Annotated[bytes, Meta(min_length=5, max_length=17)]
+_Prefix = Annotated[PackedPrefix, Meta(min_length=5, max_length=17)]
 _Unsigned = Annotated[int, Meta(ge=0)]
 
 
@@ -41,13 +42,13 @@ class Assignment(Struct, frozen=True, array_like=True):
     """A host's configuration as the map servers push it: name, tenant, prefixes and overlay."""
 
     name: str
-    instance_id: int  # of its tenant
-    peer_id: int  # It changes when the peer is resumed or moved.
+    instance_id: TenantId  # of its tenant
+    peer_id: PeerId  # It changes when the peer is resumed or moved.
     suspended: bool
     prefixes: Annotated[tuple[_Prefix, ...], Meta(max_length=64)]  # addresses and routed networks
     overlay: Annotated[tuple[_Prefix, ...], Meta(max_length=128)]
     domain: str  # empty: the default
-    moved_from: tuple[int, ...] = ()  # A host leaves its tenant only if that is one of these.
+    moved_from: tuple[TenantId, ...] = ()  # A host leaves its tenant only if that is one of these.
     has_policy: bool = False  # Then a peer may open only what its records grant.
     is_exit: bool = False  # The peer or its group may forward to the Internet.
     group: Membership | None = None
@@ -71,7 +72,7 @@ class Report(Struct, frozen=True, array_like=True, tag=1):
     digest: Annotated[bytes, Meta(max_length=DIGEST_BYTES)] = b""  # of its last assignment, if any
     # Why it has not applied all of that assignment; empty if it has.
     refusal: Annotated[str, Meta(max_length=MAX_REFUSAL, pattern=r"\A[ -~]*\Z")] = ""
-    tenant: Annotated[int, Meta(ge=0, lt=1 << 32)] = 0  # in which the host is
+    tenant: Annotated[TenantId, Meta(ge=0, lt=1 << 32)] = DEFAULT_TENANT  # in which the host is
 
 
 class Answer(Struct, frozen=True, array_like=True, tag=2):

@@ -17,6 +17,7 @@ from hashlib import sha256
 from math import ceil
 from typing import NamedTuple
 
+from wgmap.identifiers import DEFAULT_TENANT, TenantId
 from wgmap.protocol import extension
 
 MESSAGE = extension.header(1905)  # the type and sub-type, which start each part
@@ -58,7 +59,7 @@ def _digest(message: bytes) -> bytes:
 
 
 class _MessageId(NamedTuple):
-    tenant: int
+    tenant: TenantId
     sender: Hashable
     digest: bytes
     part_count: int
@@ -96,7 +97,9 @@ class Reassembly:
     def __len__(self) -> int:
         return sum(map(len, self._contents.values()))
 
-    def add(self, datagram: bytes, sender: Hashable, tenant: int = 0) -> bytes | None:
+    def add(
+        self, datagram: bytes, sender: Hashable, tenant: TenantId = DEFAULT_TENANT
+    ) -> bytes | None:
         """Add a datagram; return the complete message, or None while fragments are missing.
 
         ``sender`` must be authentic, such as the source address in a control tunnel.
@@ -109,7 +112,7 @@ class Reassembly:
             self._counters["parts_malformed"] += 1
             return None
 
-    def _add_part(self, part: bytes, sender: Hashable, tenant: int) -> bytes | None:
+    def _add_part(self, part: bytes, sender: Hashable, tenant: TenantId) -> bytes | None:
         if not _HEADER.size < len(part) <= PACKET_BYTES:
             raise ValueError("a part is empty or too long")
         _, digest, index, count = _HEADER.unpack_from(part)

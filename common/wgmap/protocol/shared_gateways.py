@@ -19,6 +19,7 @@ from typing import Annotated, NamedTuple
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 from msgspec import Meta, Struct
 
+from wgmap.identifiers import TenantId
 from wgmap.wg.keys import PrivateKey, PublicKey
 
 SEATS = (1, 2)
@@ -77,7 +78,7 @@ class CertifiedKeys(NamedTuple):
 
 
 def derive_certified_keys(
-    own: PrivateKey, other: PublicKey, signer: bytes, instance_id: int
+    own: PrivateKey, other: PublicKey, signer: bytes, instance_id: TenantId
 ) -> CertifiedKeys:
     """Derive the private keys that a signed tenant's CA certifies on a shared gateway.
 

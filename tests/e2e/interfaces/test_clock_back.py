@@ -22,6 +22,7 @@ from support.builders.initiation import RESPONSE, initiation
 from support.netns import Namespace, Netbed, netbed
 from support.waiting import TIME_SCALE, TIMEOUT_S, eventually
 from wgmap.addresses import Endpoint, control_address
+from wgmap.identifiers import DEFAULT_TENANT, PeerNumber
 from wgmap.net.iproute import Network
 from wgmap.wg.interface import Backend, InterfaceConfig, PeerConfig, PeerState, WireGuardInterface
 from wgmap.wg.keys import PrivateKey
@@ -87,7 +88,9 @@ async def server(
     spec = TunnelSpec(bed.name("c"), key, SERVER.port, OWN, CONTROL)
     address = control_address(CONTROL, agent.public).packed
     machine = Copy()
-    machine.put(1, (Peer(1, "a1", bytes(agent.public), address, 0, PeerSpec()),))
+    machine.put(
+        1, (Peer(PeerNumber(1), "a1", bytes(agent.public), address, DEFAULT_TENANT, PeerSpec()),)
+    )
     with namespace.entered():
         network = Network()
         await network.__aenter__()

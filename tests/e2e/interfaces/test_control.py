@@ -13,6 +13,7 @@ import pytest
 from support.netns import netbed
 from support.waiting import eventually, wait_until
 from wgmap.addresses import Endpoint, control_address
+from wgmap.identifiers import DEFAULT_TENANT, PeerNumber
 from wgmap.net.iproute import Network
 from wgmap.wg.interface import Backend, InterfaceConfig, PeerConfig, WireGuardInterface
 from wgmap.wg.keys import PrivateKey
@@ -52,7 +53,9 @@ async def test_an_enrolled_peer_gets_a_tunnel_and_counts_as_reachable(
             with agent.entered():
                 tunnel = await backend.open(bed.name("t"))
             machine = Copy()
-            peer = Peer(1, "a", bytes(key.public), own.packed, 0, PeerSpec())
+            peer = Peer(
+                PeerNumber(1), "a", bytes(key.public), own.packed, DEFAULT_TENANT, PeerSpec()
+            )
             machine.put(1, (peer,))
             peers = ControlPeers(opened, machine, tmp_path / "endpoints")
             running = asyncio.create_task(peers.run())

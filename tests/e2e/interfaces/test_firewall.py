@@ -28,6 +28,7 @@ from wgmap.addresses import (
     relay_address,
     relay_range,
 )
+from wgmap.identifiers import TenantId
 from wgmap.net import rawport
 from wgmap.net.iproute import Network
 from wgmap.protocol import nat_probe, parts, search
@@ -100,7 +101,7 @@ class Site:
         ends = [f"{network}.1/24"], [f"{network}.2/24"]
         self.bed.veth(self.server, namespace, *ends, label=name)
         control = control_address(CONTROL.prefix, key.public)
-        relay = relay_address(self.spec.key.public, control, tenant)
+        relay = relay_address(self.spec.key.public, control, TenantId(tenant))
         with self.server.entered():
             device = await self.backend.open(self.spec.interface)
         peer = PeerConfig(key.public, allowed_ips=(host_prefix(control), host_prefix(relay)))
@@ -306,22 +307,26 @@ async def test_the_hosts_of_a_throttled_tenant_share_one_rate(
     a = await site.agent("a", "192.0.2", 7)
     b = await site.agent("b", "198.51.100", 7)
     with site.server.entered():
-        await throttle({7: [a.control.packed, b.control.packed]}, gateways=())
+        await throttle({TenantId(7): [a.control.packed, b.control.packed]}, gateways=())
         await firewall.apply()  # The addresses are no damage that it repairs.
     began = time.monotonic()
     with udp(site.server, site.spec.address, LISP_PORT) as service:
         flood(site, [a, b], service)
         assert 0 < count_flood(service) <= rate * (1 + time.monotonic() - began)
         with site.server.entered():
-            await throttle({7: [a.control.packed, b.control.packed]}, gateways=[b.control.packed])
+            await throttle(
+                {TenantId(7): [a.control.packed, b.control.packed]}, gateways=[b.control.packed]
+            )
         with b.udp(b.control) as sender:
             assert all(passes(sender, service) for _ in range(5 * rate))
         with site.server.entered():
-            await throttle({7: [b.control.packed]}, gateways=(), invited=[b.control.packed])
+            await throttle(
+                {TenantId(7): [b.control.packed]}, gateways=(), invited=[b.control.packed]
+            )
         with b.udp(b.control) as sender:
             assert all(passes(sender, service) for _ in range(5 * rate))
         with site.server.entered():
-            await throttle({7: [a.control.packed]}, gateways=())
+            await throttle({TenantId(7): [a.control.packed]}, gateways=())
         with b.udp(b.control) as sender:
             assert all(passes(sender, service) for _ in range(5 * rate))
     firewall.close()

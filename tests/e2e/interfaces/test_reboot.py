@@ -18,6 +18,7 @@ from support.netns import Namespace, Netbed, netbed, raised_inotify_limit
 from support.signals import kill_remaining
 from support.waiting import TIMEOUT_S, eventually, wait_until
 from wgmap.addresses import Endpoint, control_address
+from wgmap.identifiers import DEFAULT_TENANT, PeerNumber
 from wgmap.net.iproute import Network
 from wgmap.wg.interface import Backend, InterfaceConfig, PeerConfig, WireGuardInterface
 from wgmap.wg.kernel import KernelBackend
@@ -77,7 +78,19 @@ class Machines:
         machine = Copy()
         for number, key in enumerate(self.keys, 1):
             at = control_address(CONTROL, key.public).packed
-            machine.put(number, (Peer(number, f"a{number}", bytes(key.public), at, 0, PeerSpec()),))
+            machine.put(
+                number,
+                (
+                    Peer(
+                        PeerNumber(number),
+                        f"a{number}",
+                        bytes(key.public),
+                        at,
+                        DEFAULT_TENANT,
+                        PeerSpec(),
+                    ),
+                ),
+            )
         with self.server.entered():
             network = Network()
             await network.__aenter__()

@@ -25,6 +25,7 @@ from support.core_control import schedule_for
 from support.netns import Namespace, netbed
 from support.waiting import TIME_SCALE, TIMEOUT_S, eventually, wait_until
 from wgmap.clock import wall_time
+from wgmap.identifiers import DEFAULT_TENANT
 from wgmap.lisp.messages import LISP_PORT
 from wgmap.net import udp
 from wgmap.protocol import devices
@@ -82,7 +83,7 @@ async def enrol(directory: Path) -> tuple[State, str]:
             ended = await wgmap(cluster, *command.split())
             assert ended.code == 0, ended.err
         state = cluster.machine.state
-        await cluster.apply(groups.hold(state, "gw1", of=state.names[0]["access"]))
+        await cluster.apply(groups.hold(state, "gw1", of=state.names[DEFAULT_TENANT]["access"]))
         return state, qr_codes.decode(image)
 
 

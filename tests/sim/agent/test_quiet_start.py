@@ -8,6 +8,7 @@ import pytest
 from support.sim.agents.lab import DELAYS, START_S, Lab, start_lab
 from support.sim.agents.load import HostAndServers
 from support.sim.agents.network import ALWAYS, Fault
+from wgmap.identifiers import PeerNumber
 from wgmap.protocol import search
 from wgmap_agent.core.control.servers import CLOCK_BEHIND, RESET_S, SELDOM_S, SHUT_OUT
 from wgmap_agent.core.types import Saved
@@ -58,7 +59,7 @@ def test_a_start_after_a_change_is_registered_and_reached(delay: float, change: 
 def test_a_start_registers_an_endpoint_that_was_refused_before() -> None:
     lab = Lab(delay=0.02, agents=0)
     host = lab.add_host(1, "192.0.2.11", "2001:db8::b")
-    anywhere = lab.state.peers[1].spec.allowed_endpoints
+    anywhere = lab.state.peers[PeerNumber(1)].spec.allowed_endpoints
     lab.set_peer(host, allowed_endpoints=anywhere[:1])
     lab.start()
     assert lab.registered_addresses(host) == ["192.0.2.11"]

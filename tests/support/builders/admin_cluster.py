@@ -15,6 +15,7 @@ from unittest import mock
 from support.builders import state_machine
 from support.fakes.cluster_log import ClusterLog
 from support.fakes.contacts import Responders
+from wgmap.identifiers import TenantId
 from wgmap_cluster.admin.api.root import AdminApi
 from wgmap_cluster.admin.http.server import AdminServer
 from wgmap_cluster.cli.main import main
@@ -53,7 +54,7 @@ class Cluster:
         """Make or change a tenant. Without an overlay it has the cluster's."""
         prefixes = tuple(map(state_machine.prefix, overlay))
         name = name or (f"t{number}" if number else None)
-        await self.apply(SetTenant(number, state_machine.ORIGIN, prefixes, name=name))
+        await self.apply(SetTenant(TenantId(number), state_machine.ORIGIN, prefixes, name=name))
 
 
 @dataclass(frozen=True)

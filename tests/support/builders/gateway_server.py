@@ -12,6 +12,7 @@ from support.builders.policies import policy_commands, rule
 from support.builders.state_machine import ORIGIN, Driver, prefix
 from support.core_control import schedule_for
 from support.sim.registering import Registering, agent
+from wgmap.identifiers import DEFAULT_TENANT, PeerNumber
 from wgmap.protocol.devices import GATEWAY_PORT, PairQuery, decode_to_server
 from wgmap_agent.core.schedule import Timers
 from wgmap_agent.gateway.client import Listener, ServerClient
@@ -21,7 +22,7 @@ from wgmap_cluster.state.peer_spec import PeerSpec
 ADDRESS = IPv6Address("fd00::1")
 OVERLAY = prefix("10.66.0.0/16"), prefix("fd66::/48")
 GROUP = "gateway"  # its name and its tag
-GROUP_NUMBER = 1
+GROUP_NUMBER = PeerNumber(1)
 PEERS_PER_COMMAND = 200  # The size of a command is limited.
 _SOURCES = {member: (agent(member)[0], GATEWAY_PORT) for member in (1, 2)}
 _MEMBERS = {source: member for member, source in _SOURCES.items()}
@@ -30,12 +31,14 @@ _MEMBERS = {source: member for member, source in _SOURCES.items()}
 def device(name: str, key: bytes, *prefixes: str) -> NewPeer:
     """Return a device of the group, which has its name as a tag."""
     packed = tuple(map(prefix, prefixes))
-    return NewPeer(name, 0, PeerSpec(packed, tags=(name,), group=GROUP_NUMBER, device_key=key))
+    return NewPeer(
+        name, DEFAULT_TENANT, PeerSpec(packed, tags=(name,), group=GROUP_NUMBER, device_key=key)
+    )
 
 
 def host(name: str, key: bytes, *prefixes: str) -> NewPeer:
     """Return a host outside the group, which has its name as a tag."""
-    return NewPeer(name, 0, PeerSpec(tuple(map(prefix, prefixes)), tags=(name,)), key)
+    return NewPeer(name, DEFAULT_TENANT, PeerSpec(tuple(map(prefix, prefixes)), tags=(name,)), key)
 
 
 class GatewayServer:
@@ -93,7 +96,7 @@ class GatewayServer:
         self._responder.require(*policy_commands(text))
 
     def remove_policy(self) -> None:
-        self._responder.require(SetPolicy(0, b"", "", ORIGIN))
+        self._responder.require(SetPolicy(DEFAULT_TENANT, b"", "", ORIGIN))
 
     # Datagrams
 

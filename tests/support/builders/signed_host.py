@@ -10,6 +10,7 @@ from support.builders.proofs import trust_of
 from support.builders.state_machine import prefix
 from support.core_control import SERVERS
 from wgmap.addresses import IPNetwork
+from wgmap.identifiers import DEFAULT_TENANT, PackedPrefix, PeerId
 from wgmap.protocol.assignments import Answer, Assignment
 from wgmap.protocol.trust import Trust
 from wgmap_agent.assignment.assignments import Assignments, Outcome
@@ -21,7 +22,7 @@ ADDRESS = "10.66.0.2/32"
 OVERLAY = "10.66.0.0/16", "fd66::/64"
 
 
-def packed(*prefixes: str) -> tuple[bytes, ...]:
+def packed(*prefixes: str) -> tuple[PackedPrefix, ...]:
     return tuple(map(prefix, prefixes))
 
 
@@ -58,7 +59,9 @@ class AssignedHost:
 
     def assign(self, *local: IPNetwork, **changes: Any) -> Outcome:
         """Send the true assignment with these changes, while the host has these local networks."""
-        truth = Assignment("web1", 0, 1, False, packed(ADDRESS), packed(*OVERLAY), "")
+        truth = Assignment(
+            "web1", DEFAULT_TENANT, PeerId(1), False, packed(ADDRESS), packed(*OVERLAY), ""
+        )
         answer = Answer(0, b"", 1, replace(truth, **changes), is_recorded=False)
         outcome = self.assignments.on_answer(0.0, answer, self.core, local, may_be_exit=False)
         assert outcome is not None

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from support.builders.state_image import unchanged_if_small
 from wgmap.addresses import control_address, prefix_to_bytes
+from wgmap.identifiers import DEFAULT_TENANT, NO_PEER, PackedPrefix, PeerNumber, TenantId
 from wgmap_cluster.replica.evaluation import evaluate
 from wgmap_cluster.state import searches
 from wgmap_cluster.state.commands import (
@@ -40,7 +41,7 @@ CLUSTER_ID = b"c" * 16
 ORIGIN = Origin("ms1", "root", "2026-11-22T18:00:00Z")
 
 
-def prefix(text: str) -> bytes:
+def prefix(text: str) -> PackedPrefix:
     return prefix_to_bytes(ipaddress.ip_network(text))
 
 
@@ -79,7 +80,16 @@ def invite_server(name: str, invitation: str = "") -> Invite:
     invitation = invitation or name
     tunnel_key = sha256(invitation.encode()).digest()
     return Invite(
-        invitation, name, 0, PeerSpec(), (tunnel_key,), 60, 1, False, ORIGIN, for_server=True
+        invitation,
+        name,
+        DEFAULT_TENANT,
+        PeerSpec(),
+        (tunnel_key,),
+        60,
+        1,
+        False,
+        ORIGIN,
+        for_server=True,
     )
 
 
@@ -96,7 +106,7 @@ def set_tenant(number: int, *overlay: str, **settings: Any) -> SetTenant:
     Without a ``name``, tenant 7 is called "t7".
     """
     settings.setdefault("name", f"t{number}" if number else None)
-    return SetTenant(number, ORIGIN, tuple(map(prefix, overlay)) or None, **settings)
+    return SetTenant(TenantId(number), ORIGIN, tuple(map(prefix, overlay)) or None, **settings)
 
 
 def enrol(name: str, number: int, *prefixes: str, tenant: int = 0) -> Enrol:
@@ -104,12 +114,12 @@ def enrol(name: str, number: int, *prefixes: str, tenant: int = 0) -> Enrol:
 
 
 def new(name: str, number: int, *prefixes: str, tenant: int = 0) -> NewPeer:
-    return NewPeer(name, tenant, PeerSpec(tuple(map(prefix, prefixes))), key(number))
+    return NewPeer(name, TenantId(tenant), PeerSpec(tuple(map(prefix, prefixes))), key(number))
 
 
 def revision(count: int, peer: int = 1) -> int:
     """Return the first, second or a later revision of the peer with this number."""
-    return first_revision(CLUSTER_ID, peer) + count - 1
+    return first_revision(CLUSTER_ID, PeerNumber(peer)) + count - 1
 
 
 def set_peer(
@@ -119,12 +129,14 @@ def set_peer(
     new_name: str = "",
     control_key: bytes = b"",
     if_match: int | None = None,
-    tenant: int = 0,
-    move_to: int | None = None,
+    tenant: TenantId = DEFAULT_TENANT,
+    move_to: TenantId | None = None,
     **settings: Any,
 ) -> SetPeer:
     """Return the command that changes some of a peer's current values; the peer need not exist."""
-    peer = machine.state.peer(name, tenant) or Peer(0, name, b"", b"", 0, PeerSpec())
+    peer = machine.state.peer(name, tenant) or Peer(
+        NO_PEER, name, b"", b"", DEFAULT_TENANT, PeerSpec()
+    )
     spec = replace(peer.spec, **settings)
     control_key = control_key or peer.control_key
     return SetPeer(peer.number, new_name or name, control_key, spec, ORIGIN, if_match, move_to)
@@ -147,7 +159,7 @@ def register(
     data: int = 0,
     ttl: int = 60,
     at: str = "192.0.2.11",
-    tenant: int = 0,
+    tenant: TenantId = DEFAULT_TENANT,
 ) -> Register:
     return Register(
         control_address=address_of(key(number)),

@@ -4,6 +4,7 @@ import ipaddress
 import random
 
 from wgmap.addresses import prefix_from_bytes, prefix_to_bytes
+from wgmap.identifiers import DEFAULT_TENANT, PackedPrefix, PeerId, PeerNumber, TenantId
 from wgmap.lisp.codec import decode, encode
 from wgmap.lisp.messages import (
     BEGINS,
@@ -46,7 +47,7 @@ def packed(text: str) -> bytes:
     return ipaddress.ip_address(text).packed
 
 
-def prefix(text: str) -> bytes:
+def prefix(text: str) -> PackedPrefix:
     return prefix_to_bytes(ipaddress.ip_network(text))
 
 
@@ -54,9 +55,9 @@ def key(name: str) -> bytes:
     return name.encode().ljust(32, b".")
 
 
-def number(name: str) -> int:
+def number(name: str) -> PeerNumber:
     """Return the number in a peer's name: 7 for ``a7``."""
-    return int(name[1:])
+    return PeerNumber(int(name[1:]))
 
 
 def control(name: str) -> str:
@@ -72,7 +73,7 @@ def own_prefixes(name: str) -> tuple[str, ...]:
 def enrolled(
     name: str,
     *prefixes: str,
-    tenant: int = 0,
+    tenant: TenantId = DEFAULT_TENANT,
     revoked: bool = False,
     plain: bool = False,
 ) -> Peer:
@@ -84,7 +85,7 @@ def enrolled(
         tenant,
         PeerSpec(tuple(map(prefix, prefixes or own_prefixes(name)))),
         revoked=revoked,
-        id=number(name),
+        id=PeerId(number(name)),
     )
 
 
@@ -92,7 +93,7 @@ def mapped(
     name: str,
     where: str,
     *,
-    tenant: int = 0,
+    tenant: TenantId = DEFAULT_TENANT,
     version: int = 1,
     ttl_minutes: int = 60,
     rloc: str | None = None,
@@ -108,7 +109,14 @@ def unmapped(where: str, tenant: int = 0) -> Tombstone:
 
 
 def revocation(count: int, name: str, *prefixes: str) -> Revocation:
-    return Revocation(count, number(name), 0, tuple(map(prefix, prefixes)), key(name), number(name))
+    return Revocation(
+        count,
+        number(name),
+        DEFAULT_TENANT,
+        tuple(map(prefix, prefixes)),
+        key(name),
+        PeerId(number(name)),
+    )
 
 
 def server(name: str) -> Server:
@@ -230,7 +238,7 @@ class Network:
 
 
 def request(*eids: str, tenant: int = 0, refresh: bool = False, nonce: int = NONCE) -> bytes:
-    records = tuple(RequestRecord(Eid(ipaddress.ip_network(eid), tenant)) for eid in eids)
+    records = tuple(RequestRecord(Eid(ipaddress.ip_network(eid), TenantId(tenant))) for eid in eids)
     rloc = ipaddress.ip_address("fd77:676d:6170::1")
     return encode(MapRequest(nonce, (rloc,), records, smr_invoked=refresh))
 

@@ -14,6 +14,7 @@ from support.builders.admin_cluster import Cluster, found
 from support.builders.state_machine import ORIGIN
 from support.ports import free_port
 from wgmap.addresses import Endpoint
+from wgmap.identifiers import TenantId
 from wgmap_cluster.admin import tokens
 from wgmap_cluster.admin.http.server import AdminServer
 from wgmap_cluster.config import AdminSection, OidcSection
@@ -69,7 +70,7 @@ def section(files: tls.Files, port: int, oidc: OidcSection | None = None) -> Adm
     )
 
 
-async def issue(cluster: Cluster, name: str, role: Role, tenant: int | None = None) -> str:
+async def issue(cluster: Cluster, name: str, role: Role, tenant: TenantId | None = None) -> str:
     """Commit a new API token to the log, and return its text."""
     text, token = tokens.make(name, role, tenant)
     await cluster.apply(CreateToken(token, ORIGIN))

@@ -5,6 +5,7 @@ from contextlib import suppress
 
 import msgspec
 
+from wgmap.identifiers import PeerNumber
 from wgmap_cluster.stream.messages import (
     Contact,
     ContactsQuery,
@@ -22,14 +23,14 @@ class Responders:
 
     def __init__(self, *contacts: Contact) -> None:
         self.known: list[Contact] | None = list(contacts)  # None: no responder answers.
-        self.device_usage: dict[int, DeviceUsage] = {}
+        self.device_usage: dict[PeerNumber, DeviceUsage] = {}
 
     def tell(
         self, agent: int, subject: int, age_s: float = 0.0, state: str = "acknowledged"
     ) -> None:
         """Record that an agent was notified about a peer."""
         assert self.known is not None
-        self.known.append(Contact(agent, subject, age_s, state))
+        self.known.append(Contact(PeerNumber(agent), PeerNumber(subject), age_s, state))
 
     async def contacts(self, request: bytes) -> bytes:
         await asyncio.sleep(0)

@@ -8,6 +8,7 @@ from typing import TypeVar
 
 from support.builders.state_machine import CLUSTER_ID, key, prefix
 from support.waiting import TIMEOUT_S
+from wgmap.identifiers import DEFAULT_TENANT, TenantId
 from wgmap.lisp.codec import encode
 from wgmap.lisp.messages import Eid, Locator, MapRegister, Record
 from wgmap_cluster.state.commands import Join, Offer, Register
@@ -130,7 +131,7 @@ def register(address: str, nonce: int, *prefixes: str, ttl: int = 60) -> Registe
     at = ipaddress.ip_address(address).packed
     locators = (Row(at, 51820, 1, 100),) if ttl else ()
     offers = tuple(Offer(prefix(each), locators, ttl) for each in prefixes)
-    return Register(at, nonce, 0, at.ljust(32, b"k"), offers)
+    return Register(at, nonce, DEFAULT_TENANT, at.ljust(32, b"k"), offers)
 
 
 def map_register(
@@ -139,7 +140,7 @@ def map_register(
     at: str = "127.0.0.1",
     ttl: int = 60,
     data: int = 99,
-    tenant: int = 0,
+    tenant: TenantId = DEFAULT_TENANT,
 ) -> bytes:
     locators = (Locator(ipaddress.ip_address(at), 51820, key(data)),) if ttl else ()
     records = tuple(Record(Eid(ipaddress.ip_network(p), tenant), locators, ttl) for p in prefixes)

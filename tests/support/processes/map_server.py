@@ -22,6 +22,7 @@ from support.sim.registering import Registering
 from support.waiting import wait_until
 from wgmap.addresses import Endpoint, IPNetwork, control_address, prefix_to_bytes
 from wgmap.clock import now
+from wgmap.identifiers import DEFAULT_TENANT
 from wgmap.lisp.codec import TYPE_MAP_NOTIFY
 from wgmap.lisp.messages import LISP_PORT
 from wgmap.net import rawport, udp
@@ -83,7 +84,9 @@ class MapServer:
     def enrol(self, name: str, control_key: PublicKey, prefixes: Iterable[IPNetwork]) -> None:
         """Enrol a peer before the server starts, and accept its control tunnel."""
         spec = PeerSpec(tuple(map(prefix_to_bytes, prefixes)), allowed_endpoints=ANYWHERE)
-        self._responder.require(Enrol((NewPeer(name, 0, spec, bytes(control_key)),), ORIGIN))
+        self._responder.require(
+            Enrol((NewPeer(name, DEFAULT_TENANT, spec, bytes(control_key)),), ORIGIN)
+        )
         address = control_address(CONTROL, control_key)
         self._wg("peer", str(control_key), "allowed-ips", f"{address}/128")
 

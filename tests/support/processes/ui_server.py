@@ -22,6 +22,7 @@ from support.builders import state_machine
 from support.builders.admin_cluster import Cluster
 from support.builders.tls_api import issue, opening
 from support.fakes.contacts import Responders
+from wgmap.identifiers import DEFAULT_TENANT, PackedPrefix, PeerNumber, TenantId
 from wgmap_cluster.admin.api.history import SAMPLE_S, Sample
 from wgmap_cluster.state.commands import Reading, RecordUsage, Revoke, SetPresence
 from wgmap_cluster.state.peer_spec import PeerSpec
@@ -45,13 +46,32 @@ def fill(state: State, count: int) -> None:
         prefix = bytes((32,)) + (FIRST + number).to_bytes(4)
         control = ipaddress.ip_address("fd77:676d:6170::").packed[:8] + (1000 + number).to_bytes(8)
         key = number.to_bytes(4) * 8
-        state.put(Peer(peer, f"cpe-{number:06d}", key, control, 0, PeerSpec((prefix,))))
-        state.put(Presence(peer, number % 10 != 9, SEEN_S))
+        state.put(
+            Peer(
+                PeerNumber(peer),
+                f"cpe-{number:06d}",
+                key,
+                control,
+                DEFAULT_TENANT,
+                PeerSpec((PackedPrefix(prefix),)),
+            )
+        )
+        state.put(Presence(PeerNumber(peer), number % 10 != 9, SEEN_S))
         if number % 10 == 9:
             continue
-        state.put(Registration(peer, 1, b"", 0.0, 60, key))
+        state.put(Registration(PeerNumber(peer), 1, b"", 0.0, 60, key))
         place = Locator((0xC6120000 + number).to_bytes(4), 51820, 1, 100)
-        state.put(Mapping(0, prefix, peer, key, (place,), 60, 1 + number % 7))
+        state.put(
+            Mapping(
+                DEFAULT_TENANT,
+                PackedPrefix(prefix),
+                PeerNumber(peer),
+                key,
+                (place,),
+                60,
+                1 + number % 7,
+            )
+        )
 
 
 def past(minutes: int = 60) -> list[Sample]:
@@ -85,7 +105,7 @@ def past(minutes: int = 60) -> list[Sample]:
 async def add_usage(cluster: Cluster, name: str) -> None:
     """Add traffic accounting bytes to the default tenant, and to one of its devices."""
     traffic = Traffic(1536, 3 << 30, 1 << 20, 700, 512, 512, other_in=5 << 20, other_out=5 << 20)
-    await cluster.apply(RecordUsage("ms1", (Reading(0, b"", traffic),)))
+    await cluster.apply(RecordUsage("ms1", (Reading(DEFAULT_TENANT, b"", traffic),)))
     device = cluster.machine.state.peer(name)
     assert device is not None
     cluster.responders.device_usage[device.number] = DeviceUsage(device.spec.group, 7, 2048, 0.0)
@@ -93,7 +113,7 @@ async def add_usage(cluster: Cluster, name: str) -> None:
 
 async def drop(cluster: Cluster, name: str, tenant: int) -> None:
     """Let a peer come online, and go offline as last seen three hours ago."""
-    number = cluster.machine.state.names[tenant][name]
+    number = cluster.machine.state.names[TenantId(tenant)][name]
     now_s = int(datetime.now(UTC).timestamp())
     for is_online in (True, False):
         presence = Presence(number, is_online, now_s - 3 * 3600)
@@ -116,7 +136,7 @@ async def add_tenants(cluster: Cluster) -> None:
     for number, (tenant, name, prefix) in enumerate(peers, 30):
         await cluster.apply(state_machine.enrol(name, number, prefix, tenant=tenant))
     state = cluster.machine.state
-    peer = state.peer(LONG_NAME, 1)
+    peer = state.peer(LONG_NAME, TenantId(1))
     assert peer is not None
     state.put(replace(peer, spec=replace(peer.spec, tags=(HOSTILE_TAG, LONG_NAME))))
 
@@ -129,7 +149,9 @@ async def _obey(cluster: Cluster, line: str) -> str:  # noqa: C901  # a case for
             for each in range(1, int(count) + 1):
                 await cluster.set_tenant(100 + each, name=f"customer-{each}")
         case ["token", role, tenant]:
-            return await issue(cluster, f"{role}-{tenant}", Role[role.upper()], int(tenant))
+            return await issue(
+                cluster, f"{role}-{tenant}", Role[role.upper()], TenantId(int(tenant))
+            )
         case ["usage", device]:
             await add_usage(cluster, device)
         case ["drop", name, tenant]:
@@ -144,7 +166,7 @@ async def _obey(cluster: Cluster, line: str) -> str:  # noqa: C901  # a case for
         case ["tag", name, tag]:
             await cluster.apply(state_machine.set_peer(cluster.machine, name, tags=(tag,)))
         case ["tell", agent, subject, state]:
-            names = cluster.machine.state.names[0]
+            names = cluster.machine.state.names[DEFAULT_TENANT]
             cluster.responders.tell(names[agent], names[subject], state=state)
         case _:
             raise ValueError(line)

@@ -17,6 +17,7 @@ from support.core_control import EPOCH, IDENTITY, SERVERS, UNDERLAY, info, net
 from support.sim.agents.application import ip_packet
 from wgmap.addresses import Endpoint, IPAddress
 from wgmap.errors import ConfigError
+from wgmap.identifiers import PeerId, TenantId
 from wgmap.lisp import codec
 from wgmap.lisp.messages import Action, Eid, Locator, MapNotify, MapReply, MapRequest, Record
 from wgmap.lisp.sync_token import OF_REGISTRATION, TRACED, SyncToken
@@ -95,7 +96,9 @@ def state_file(choices: Choices) -> Saved:
     """Corrupt some values of a state file, and return the state that the agent loads from it."""
     peer = Mapping(KEYS[1], (Endpoint(HOSTS[0], 51820),), {PREFIXES[0]: 0}, EPOCH + 1e6, None)
     servers = SERVERS[: choices.number(3)]
-    document = store._to_json(Saved(choices.number(4), 0, (6,), servers, (peer,), early=True))
+    document = store._to_json(
+        Saved(choices.number(4), 0, (PeerId(6),), servers, (peer,), early=True)
+    )
     for _ in range(choices.number(3)):
         within, name = choices.one(tuple(_places(document)))
         within[name] = deepcopy(choices.one(ODD))
@@ -180,10 +183,12 @@ class Life:
         choices = self.choices
         peer = self.choices.number(3)
         locator = Locator(HOSTS[0], 51820, KEYS[1 + peer])
-        eid = Eid(PREFIXES[2 * choices.number(3)], 7)
+        eid = Eid(PREFIXES[2 * choices.number(3)], TenantId(7))
         version = 1 + choices.number(2)
         records = (
-            Record(eid, (locator,), 60, authoritative=True, version=version, peer_id=1 + peer),
+            Record(
+                eid, (locator,), 60, authoritative=True, version=version, peer_id=PeerId(1 + peer)
+            ),
         )
         contact = (0b10 + choices.number(2)) << 62 | int(1000 * (EPOCH + self.now)) << 16
         message: MapReply | MapNotify = MapReply(self.nonces[-1], records)
@@ -223,9 +228,9 @@ class Life:
         action = choices.one(tuple(Action))
         fresh = choices.number(3) > 0
         version = choices.one((0, 1, 4095))
-        eid = Eid(prefix, tenant)
+        eid = Eid(prefix, TenantId(tenant))
         record = Record(eid, locators, ttl_minutes, action, authoritative=fresh, version=version)
-        return replace(record, peer_id=choices.number(4), partial=choices.number(4) == 1)
+        return replace(record, peer_id=PeerId(choices.number(4)), partial=choices.number(4) == 1)
 
     def other_agent(self) -> None:
         """Send an early message that is not correctly sealed."""

@@ -27,6 +27,7 @@ from support.properties.agent import Choices
 from support.sim.agents.application import ip_packet
 from support.sim.registering import Registering
 from wgmap.addresses import Endpoint, HostPort, IPAddress, host_prefix
+from wgmap.identifiers import DEFAULT_TENANT, PeerNumber
 from wgmap.lisp.codec import decode
 from wgmap.lisp.messages import LISP_PORT, MapNotify, MapReply
 from wgmap.protocol import extension, joining
@@ -108,7 +109,17 @@ class MapServer(Registering):
         driver.done(enrol("observer", OBSERVER, str(eid(OBSERVER))))
         keys = (key(INVITED),)
         driver.done(
-            Invite("i", "{host}", 0, PeerSpec(), keys, 3600.0, INVITATION_USES, False, ORIGIN)
+            Invite(
+                "i",
+                "{host}",
+                DEFAULT_TENANT,
+                PeerSpec(),
+                keys,
+                3600.0,
+                INVITATION_USES,
+                False,
+                ORIGIN,
+            )
         )
         super().__init__(driver)
 
@@ -128,7 +139,15 @@ class Host:
         prefixes = (host_prefix(eid(number)),)
         public = self.secret.public
         identity = Identity(
-            0, prefixes, OVERLAY, control(number), public, DATA_PORT, (SERVER,), 60, CONTROL
+            DEFAULT_TENANT,
+            prefixes,
+            OVERLAY,
+            control(number),
+            public,
+            DATA_PORT,
+            (SERVER,),
+            60,
+            CONTROL,
         )
         underlay = (endpoint(number).address,)
         context = Context(Settings(), random.Random(number), EPOCH)
@@ -291,7 +310,9 @@ class Siege:
 
     def wait(self) -> None:
         self.advance(self.choices.one(STEPS_S))
-        self.server.driver.done(Expire(self.now, (VICTIM, HONEST, HOSTILE)))
+        self.server.driver.done(
+            Expire(self.now, (PeerNumber(VICTIM), PeerNumber(HONEST), PeerNumber(HOSTILE)))
+        )
         self.deliver(self.server.follow())
 
     def packet(self) -> None:
@@ -413,7 +434,7 @@ class Siege:
         self.victim.delivered.clear()
         state = self.server.driver.machine.state
         own = endpoint(HOSTILE).address.packed, control(HOSTILE).packed
-        for mapping in state.peer_mappings.get(HOSTILE, {}).values():
+        for mapping in state.peer_mappings.get(PeerNumber(HOSTILE), {}).values():
             assert all(locator.address in own for locator in mapping.locators), "a foreign endpoint"
         assert len(state.peers) <= OBSERVER + INVITATION_USES
         self.reached["joined"] = len(state.peers) - OBSERVER

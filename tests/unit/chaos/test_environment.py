@@ -9,6 +9,7 @@ import pytest
 
 from wgmap import __version__
 from wgmap.errors import ConfigError
+from wgmap.identifiers import PeerNumber
 from wgmap_chaos.faults import releases
 from wgmap_chaos.lab import environment, topology
 from wgmap_cluster.state.peers import first_revision
@@ -52,7 +53,7 @@ def test_the_upgrade_release_computes_a_different_first_revision_for_a_peer(tmp_
     other = releases.environment(releases.make_other(tmp_path / "other"))
     program = "from wgmap_cluster.state.peers import first_revision; print(first_revision(b'c', 1))"
     printed = subprocess.check_output([sys.executable, "-c", program], env={**os.environ, **other})
-    assert int(printed) != first_revision(b"c", 1)
+    assert int(printed) != first_revision(b"c", PeerNumber(1))
 
 
 def test_the_upgrade_release_can_be_built_from_a_git_commit(tmp_path: Path) -> None:

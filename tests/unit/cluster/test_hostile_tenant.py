@@ -26,6 +26,7 @@ from support.builders.state_machine import (
 )
 from support.builders.tls_api import issue, opening
 from support.fakes.responder import map_register
+from wgmap.identifiers import DEFAULT_TENANT, NO_PEER, PeerNumber, TenantId
 from wgmap.protocol import assignments
 from wgmap.protocol.joining import Request, encode
 from wgmap_cluster.admin import metrics
@@ -45,8 +46,8 @@ from wgmap_cluster.state.peer_spec import GroupSpec, PeerSpec
 from wgmap_cluster.state.rows import Author, HostReport, Invitation, Role, Tenant
 from wgmap_cluster.stream.messages import Barrier, Propose, ProposeResult
 
-HOSTILE = 1
-VICTIM = 2
+HOSTILE = TenantId(1)
+VICTIM = TenantId(2)
 # The control addresses of invitations: eight of the hostile tenant, and one of its victim.
 HOSTILE_TUNNELS = [f"fd77:676d:6170::a{number}" for number in range(8)]
 VICTIM_TUNNEL = "fd77:676d:6170::b0"
@@ -63,7 +64,9 @@ def driver() -> Driver:
 @pytest.fixture
 def network() -> tables.Network:
     tenants = dict.fromkeys(HOSTILE_TUNNELS, HOSTILE) | {VICTIM_TUNNEL: VICTIM}
-    template = Invitation("", "{host}", 0, PeerSpec(), (), (), 3600.0, 1000, replaces=0)
+    template = Invitation(
+        "", "{host}", DEFAULT_TENANT, PeerSpec(), (), (), 3600.0, 1000, replaces=NO_PEER
+    )
     invitations = [
         replace(
             template,
@@ -178,7 +181,7 @@ def test_the_consent_to_a_move_does_not_pass_to_another_key(driver: Driver) -> N
     driver.done(enrol("host", 2, "10.66.0.2/32", tenant=VICTIM))
     driver.done(set_peer(driver.machine, "host", tenant=VICTIM, move_to=HOSTILE))
     driver.done(set_peer(driver.machine, "host", tenant=HOSTILE, control_key=key(3)))
-    assert assignment(state.peers[1], state).moved_from == ()
+    assert assignment(state.peers[PeerNumber(1)], state).moved_from == ()
 
 
 def test_the_consent_to_a_move_lasts_until_the_host_has_arrived(driver: Driver) -> None:
@@ -187,16 +190,16 @@ def test_the_consent_to_a_move_lasts_until_the_host_has_arrived(driver: Driver) 
     driver.done(set_peer(driver.machine, "host", move_to=VICTIM))
     driver.done(set_peer(driver.machine, "host", tenant=VICTIM, move_to=HOSTILE))
     for reported, consent in ((0, (0, VICTIM)), (HOSTILE, ())):
-        report = HostReport("1", (), b"", "", reported)
-        driver.done(RecordReports(((state.peers[1].control_address, report),)))
-        assert assignment(state.peers[1], state).moved_from == consent
+        report = HostReport("1", (), b"", "", TenantId(reported))
+        driver.done(RecordReports(((state.peers[PeerNumber(1)].control_address, report),)))
+        assert assignment(state.peers[PeerNumber(1)], state).moved_from == consent
 
 
 def test_many_subscribers_evict_no_subscription_of_another_tenant() -> None:
-    subscriptions = Subscriptions(Quota(100, 25))
-    subscriptions.add(1, 2, 0.0, 60.0, VICTIM)
+    subscriptions = Subscriptions[int](Quota(100, 25))
+    subscriptions.add(1, PeerNumber(2), 0.0, 60.0, VICTIM)
     for agent in range(10, 1000):
-        subscriptions.add(3, agent, 0.0, 60.0, HOSTILE)
+        subscriptions.add(3, PeerNumber(agent), 0.0, 60.0, HOSTILE)
     assert subscriptions.subscribers(1, 0.0) == [2]
     assert len(subscriptions.subscribers(3, 0.0)) == 25
 
@@ -313,7 +316,7 @@ def test_one_expiry_removes_few_mappings_and_serves_the_tenants_round_robin(driv
     for number, tenant in enumerate((*10 * [HOSTILE], VICTIM), 1):
         owned = [f"10.66.{number}.{host}/32" for host in range(64)]
         driver.done(enrol(f"a{number}", number, *owned, tenant=tenant))
-        driver.done(register(number, 1, *owned, ttl=1, tenant=tenant))
+        driver.done(register(number, 1, *owned, ttl=1, tenant=TenantId(tenant)))
     clock = expiry.LeaderClock()
     *_, command = (clock.tick(time, 1, driver.machine.state) for time in range(0, 200, 5))
     assert command is not None

@@ -17,6 +17,7 @@ from support.builders.state_machine import ORIGIN, enrol, set_tenant
 from support.builders.tls_api import issue, opening
 from support.fakes.responder import map_register
 from wgmap.cli import api_client
+from wgmap.identifiers import DEFAULT_TENANT, PeerNumber, TenantId
 from wgmap.lisp.codec import decode, encode
 from wgmap.lisp.messages import MapRegister
 from wgmap.lisp.sync_token import CLONED, UNKNOWN, SyncToken
@@ -37,8 +38,8 @@ from wgmap_cluster.state.state import State
 from wgmap_cluster.stream import log_share
 from wgmap_cluster.stream.messages import Cloned, Propose, ProposeResult
 
-ACME = 1
-OTHER = 2
+ACME = TenantId(1)
+OTHER = TenantId(2)
 ETCD_QUOTA = 2 << 30
 
 
@@ -86,7 +87,7 @@ def proposals(actions: list[Action]) -> list[Propose]:
 def register(network: tables.Network, host: int, nonce: int = 1) -> bool:
     """Send a registration, commit it if it is proposed, and return whether it was."""
     tenant = ACME if host > 1 else OTHER
-    data = map_register(nonce, f"fd66::{host}/128", data=host, tenant=tenant)
+    data = map_register(nonce, f"fd66::{host}/128", data=host, tenant=TenantId(tenant))
     proposed = proposals(network.send(f"a{host}", data))
     for proposal in proposed:
         network.change(*decide(network.service.consumer.tables, proposal.command).rows)
@@ -120,7 +121,7 @@ def test_agent_reports_count_against_the_log_share(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(log_share, "TENANT_RATE", (1.0, 2700))
     network = fleet(1)
     state = network.service.consumer.tables
-    digest = assignment(state.peers[2], state).digest()
+    digest = assignment(state.peers[PeerNumber(2)], state).digest()
     proposed: list[Propose] = []
     for nonce in range(20):
         network.send(
@@ -156,8 +157,8 @@ def test_claims_to_hold_a_group_count_against_the_log_share(
     for host in range(2, 12):
         shared = GroupSpec(bytes((192, 0, 2, host)))
         spec = PeerSpec((tables.prefix(f"10.66.{host}.0/24"),), as_group=shared)
-        group = Peer(100 + host, f"g{host}", b"", b"", ACME, spec)
-        member = network.service.consumer.tables.peers[host]
+        group = Peer(PeerNumber(100 + host), f"g{host}", b"", b"", ACME, spec)
+        member = network.service.consumer.tables.peers[PeerNumber(host)]
         member = replace(member, spec=replace(member.spec, group=group.number))
         network.change(group, member, tables.mapped(member.name, f"fd66::{host}/128", tenant=ACME))
         proposed += proposals(network.send(member.name, claim))
@@ -174,7 +175,7 @@ def test_a_registration_beyond_a_limit_is_not_proposed() -> None:
 
 def test_a_renewal_is_proposed_only_if_it_postpones_the_expiry() -> None:
     network = fleet(1)
-    host = network.service.consumer.tables.peers[2]
+    host = network.service.consumer.tables.peers[PeerNumber(2)]
     network.change(replace(host, spec=replace(host.spec, ephemeral=True)))
     assert [register(network, 2), register(network, 2)] == [True, False]
     assert not proposals(network.tick(10))
@@ -182,7 +183,9 @@ def test_a_renewal_is_proposed_only_if_it_postpones_the_expiry() -> None:
     register(network, 2)
     assert not proposals(network.tick(1)), "a restless host's renewal waits"
     network.change(replace(tables.CLUSTER, clock=tables.CLUSTER.clock + MIN_RENEWAL_GAP_S))
-    assert [proposal.command for proposal in proposals(network.tick(5))] == [commands.Renew((2,))]
+    assert [proposal.command for proposal in proposals(network.tick(5))] == [
+        commands.Renew((PeerNumber(2),))
+    ]
 
 
 async def test_a_token_over_the_log_share_must_wait_but_can_still_revoke(
@@ -259,10 +262,12 @@ def test_a_registration_is_charged_for_every_mapping_that_it_may_rewrite() -> No
     prefixes = [f"10.66.{number}.0/24" for number in range(60)]
     spec = PeerSpec(tuple(map(tables.prefix, prefixes)), as_group=GroupSpec(bytes((192, 0, 2, 9))))
     state = network.service.consumer.tables
-    member = replace(state.peers[2], spec=replace(state.peers[2].spec, group=100))
-    network.change(Peer(100, "g", b"", b"", ACME, spec), member)
+    member = replace(
+        state.peers[PeerNumber(2)], spec=replace(state.peers[PeerNumber(2)].spec, group=100)
+    )
+    network.change(Peer(PeerNumber(100), "g", b"", b"", ACME, spec), member)
     assert register(network, 2)
-    network.change(*decide(state, commands.Hold(100, 2, 0)).rows)
+    network.change(*decide(state, commands.Hold(PeerNumber(100), PeerNumber(2), 0)).rows)
     with patch.object(LogGate, "try_charge") as try_charge:
         assert register(network, 2, nonce=2)
     assert try_charge.call_args.args[0] > len(msgspec.msgpack.encode(list(state.mappings.values())))
@@ -289,11 +294,11 @@ async def test_a_suspension_that_seems_to_change_nothing_is_confirmed_by_the_log
     tmp_path: Path,
 ) -> None:
     cluster = await found(tmp_path / "admin.sock")
-    suspend = commands.SetSuspended("a1", 0, True, ORIGIN)
+    suspend = commands.SetSuspended("a1", DEFAULT_TENANT, True, ORIGIN)
     await cluster.apply(enrol("a1", 1, "10.66.0.1/32"))
     await cluster.apply(suspend)
     stale = Machine()
     state_machine.load_snapshot(stale, cluster.machine.snapshot())
     await cluster.apply(replace(suspend, suspended=False))
     await executor.Executor("ms2", stale, cluster.log).execute(suspend)
-    assert cluster.machine.state.peers[1].suspended
+    assert cluster.machine.state.peers[PeerNumber(1)].suspended

@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Callable
 
 from support.builders import tables
+from wgmap.identifiers import PeerNumber, TenantId
 from wgmap.protocol import parts
 from wgmap_cluster.responder import answers, backlog, lookups, notifier, outbox, registrations
 from wgmap_cluster.responder.limits import MAX_REQUEST_BYTES
@@ -16,7 +17,7 @@ from wgmap_cluster.responder.subscriptions import Subscriptions
 from wgmap_cluster.state import audit, quota, rows
 from wgmap_cluster.state.state import State
 
-ACME = 1
+ACME = TenantId(1)
 SAMPLE = range(1000, 1090)  # Dictionaries of this size have just grown.
 
 
@@ -71,11 +72,11 @@ def audit_bytes() -> float:
 
 
 def subscription_bytes() -> float:
-    table = Subscriptions(Quota(1 << 20, 1 << 20))
+    table = Subscriptions[int](Quota(1 << 20, 1 << 20))
 
     def add_and_renew(number: int) -> None:
         for now in (float(number), number + 1.0):
-            table.add(number % 2, number // 2, now, now + 60, ACME, (1 << 60) + number)
+            table.add(number % 2, PeerNumber(number // 2), now, now + 60, ACME, (1 << 60) + number)
 
     return notifier.TENANT_SUBSCRIPTIONS * entry_bytes(add_and_renew)
 
@@ -85,11 +86,13 @@ def notification_bytes() -> float:
     agents = SAMPLE[: len(SAMPLE) * quota.TENANT_PEERS // outbox.TENANT_PENDING]
 
     def add(number: int) -> None:
-        outboxes.send(outboxes.get_or_add(agents[number % len(agents)], number), 1.0)
+        outboxes.send(
+            outboxes.get_or_add(PeerNumber(agents[number % len(agents)]), PeerNumber(number)), 1.0
+        )
 
     entry_bytes(add)  # This fills the cache of records, which is counted apart.
     for agent in agents:
-        outboxes.discard(agent)
+        outboxes.discard(PeerNumber(agent))
     return outbox.TENANT_PENDING * entry_bytes(add)
 
 
@@ -126,10 +129,12 @@ def cache_bytes() -> float:
     renewals = registrations.RenewalCache()
 
     def add(number: int) -> None:
-        verdict = consumer.verdicts.about(peers[number], peers[number])
+        verdict = consumer.verdicts.about(peers[PeerNumber(number)], peers[PeerNumber(number)])
         assert verdict is not None
-        consumer.answers.peer_records(number, verdict)
-        renewals.put(consumer.tables, peers[number], b"", registrations.RenewalResult(b"", 0))
+        consumer.answers.peer_records(PeerNumber(number), verdict)
+        renewals.put(
+            consumer.tables, peers[PeerNumber(number)], b"", registrations.RenewalResult(b"", 0)
+        )
 
     counted = answers.TENANT_CACHED_BYTES + registrations.TENANT_CACHED_BYTES
     return counted + quota.TENANT_PEERS * entry_bytes(add)

@@ -12,10 +12,11 @@ from dataclasses import replace
 from typing import TypeAlias
 
 from wgmap.addresses import IPAddress, IPNetwork
+from wgmap.identifiers import PeerId
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.core.context import Context
 from wgmap_agent.core.control.records import MappingUpdate
-from wgmap_agent.core.types import Mapping, PeerId, Saved
+from wgmap_agent.core.types import Mapping, Saved
 
 _Identifier: TypeAlias = PublicKey | PeerId | IPNetwork  # Each belongs to at most one entry.
 

@@ -8,6 +8,7 @@ from the peer.
 
 from typing import NamedTuple
 
+from wgmap.identifiers import PeerId
 from wgmap.limits.token_bucket import Rate, RateLimiter
 from wgmap.protocol.trust import Reason, Trust, UntrustedError, verify_proof
 from wgmap_agent.core.context import Context
@@ -32,7 +33,7 @@ class Proofs:
         self._limit = RateLimiter(*NEW_PROOFS)
         self._last = BoundedDict[int, _Checked](context.settings.max_tunnels)  # by peer ID
 
-    def judge(self, now: float, peer_id: int, proof: bytes, key: bytes) -> Certified | Reason:
+    def judge(self, now: float, peer_id: PeerId, proof: bytes, key: bytes) -> Certified | Reason:
         """Verify a peer's certificate and its signature of its data key.
 
         Returns the certificate, or the reason for rejecting the peer.

@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from operator import attrgetter
 
 from wgmap.addresses import Endpoint, IPAddress, IPNetwork, host_prefix
+from wgmap.identifiers import PeerId
 from wgmap.lisp.messages import Action, Locator, Record
 from wgmap.lisp.records import DEFAULT_PORT
 from wgmap.lisp.sync_token import SyncToken
@@ -54,9 +55,9 @@ class MappingUpdate:
 
     mappings: list[Mapping] = field(default_factory=list)  # one for each peer
     withdrawals: list[Withdrawal] = field(default_factory=list)
-    revoked: set[int] = field(default_factory=set)  # peer IDs
+    revoked: set[PeerId] = field(default_factory=set)
     # IDs of peers that are denied now, but may be allowed again
-    denied: set[int] = field(default_factory=set)
+    denied: set[PeerId] = field(default_factory=set)
     refusal: Refusal | None = None  # the ICMP error for senders, if there is a negative record
 
 
@@ -139,7 +140,7 @@ class RecordReader:
         elif token.since <= known:
             self._saved.revocation = max(known, token.number)
 
-    def _remember_revoked(self, peer_ids: set[int]) -> None:
+    def _remember_revoked(self, peer_ids: set[PeerId]) -> None:
         if new_ids := peer_ids - self._revoked:
             self._saved.revoked = (*self._saved.revoked, *new_ids)[-MAX_REVOKED:]
             self._revoked = set(self._saved.revoked)
@@ -192,7 +193,7 @@ class RecordReader:
             return True
         return any(locator.private_address is not None for locator in locators)
 
-    def _check_peer(self, peer_id: int, locators: list[Locator]) -> str | None:
+    def _check_peer(self, peer_id: PeerId, locators: list[Locator]) -> str | None:
         """Return the reason for rejecting a peer with these usable locators, or None."""
         # A server that lags behind, or is cut off, still serves the hosts of a suspended tenant.
         if peer_id in self._revoked or self._saved.is_suspended:

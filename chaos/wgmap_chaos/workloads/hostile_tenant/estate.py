@@ -5,6 +5,7 @@ from ipaddress import ip_network
 from typing import TypeAlias
 
 from wgmap.addresses import IPNetwork, host_prefix
+from wgmap.identifiers import TenantId
 from wgmap.wg.keys import PrivateKey
 from wgmap_chaos.workloads import client_host
 from wgmap_chaos.workloads.client import Identity
@@ -49,7 +50,9 @@ def largest_peer(name: str, block: int) -> Json:
 def routers(tenant: int) -> list[Identity]:
     """Return new identities for the hostile tenant's simulated routers, which send attacks."""
     return [
-        Identity(f"t-router{number}", BLOCKS[number][0], client_host.ADDRESS, tenant=tenant)
+        Identity(
+            f"t-router{number}", BLOCKS[number][0], client_host.ADDRESS, tenant=TenantId(tenant)
+        )
         for number in range(ROUTERS)
     ]
 

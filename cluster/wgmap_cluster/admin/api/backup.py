@@ -15,6 +15,7 @@ from wgmap.addresses import prefix_to_bytes
 from wgmap.config import KeyField, Section
 from wgmap.daemon.log import Log
 from wgmap.errors import ConfigError, UnavailableError
+from wgmap.identifiers import PackedPrefix
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin import backup, tokens
 from wgmap_cluster.admin.api.executor import Execute, require_complete
@@ -228,7 +229,7 @@ async def _split_first_line(chunks: Chunks) -> tuple[bytes, bytes]:
     raise ConfigError("a restore begins with a line of JSON")
 
 
-def _control_prefix(head: Head) -> bytes:
+def _control_prefix(head: Head) -> PackedPrefix:
     try:
         return prefix_to_bytes(ipaddress.IPv6Network(head.control_prefix))
     except ValueError as error:

@@ -7,6 +7,7 @@ A token can be bound to one tenant. Handlers find tenants and peers only through
 from typing import NamedTuple
 
 from wgmap.errors import ConflictError, ForbiddenError, NotFoundError
+from wgmap.identifiers import DEFAULT_TENANT, TenantId
 from wgmap_cluster.state.peer_spec import PeerKind
 from wgmap_cluster.state.rows import Peer, Role
 from wgmap_cluster.state.state import State
@@ -16,33 +17,33 @@ class Caller(NamedTuple):
     """The rights of an API request: its role, and the tenant to which it is limited, if any."""
 
     role: Role
-    tenant: int | None = None  # the only tenant that the caller sees; None: the whole cluster
+    tenant: TenantId | None = None  # the only tenant that the caller sees; None: the whole cluster
 
     @property
     def is_tenant(self) -> bool:
         """Whether the caller is limited to one tenant."""
         return self.tenant is not None
 
-    def sees(self, tenant: int | None) -> bool:
+    def sees(self, tenant: TenantId | None) -> bool:
         """Return whether the caller may see a tenant's rows, or with None the cluster's rows."""
         return self.tenant is None or tenant == self.tenant
 
-    def select_tenant(self, state: State, given: int | str | None) -> int | None:
+    def select_tenant(self, state: State, given: int | str | None) -> TenantId | None:
         """Return the tenant to list, or None for all of them. Raises NotFoundError."""
         if given is None:
             return self.tenant
-        row = state.tenant(given) if isinstance(given, int) else state.tenant_named(given)
+        row = state.tenant(TenantId(given)) if isinstance(given, int) else state.tenant_named(given)
         if row is None or not self.sees(row.number):
             missing = f"tenant {given}" if isinstance(given, str) else "such tenant"
             raise NotFoundError(f"no {missing}; see wgmap tenant list")
         return row.number
 
-    def find_tenant(self, state: State, given: int | str | None) -> int:
+    def find_tenant(self, state: State, given: int | str | None) -> TenantId:
         """Return the number of the given tenant, or else the caller's, or else 0 (``default``).
 
         Raises NotFoundError if the given tenant does not exist or is hidden from the caller.
         """
-        return self.select_tenant(state, given) or 0
+        return self.select_tenant(state, given) or DEFAULT_TENANT
 
     def find_peer(
         self, state: State, name: str, given: int | str | None, kind: PeerKind | None = None

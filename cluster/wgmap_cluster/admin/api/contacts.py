@@ -11,6 +11,7 @@ from pydantic import Field
 from typing_extensions import TypedDict
 
 from wgmap.errors import ConfigError, NotFoundError
+from wgmap.identifiers import PeerNumber
 from wgmap_cluster.admin.api.caller import ROOT
 from wgmap_cluster.admin.api.fields import PeerName, TenantRef
 from wgmap_cluster.admin.api.route import Route
@@ -21,8 +22,8 @@ from wgmap_cluster.state.rows import Role
 from wgmap_cluster.stream.messages import ContactsQuery, ContactsReply
 
 MAX_PAIRS = 500  # in one response
-ANY_PEER = 0  # in a request to a server, matches every peer
-UNKNOWN_PEER = -1  # matches no peer
+ANY_PEER = PeerNumber(0)  # in a request to a server, matches every peer
+UNKNOWN_PEER = PeerNumber(-1)  # matches no peer
 Pairs: TypeAlias = Annotated[int, Field(ge=0, le=MAX_PAIRS, description="Maximum number of pairs.")]
 
 
@@ -92,7 +93,7 @@ class Contacts:
             "contacts": self._merge(reports)[:limit],
         }
 
-    def _peer_number(self, name: str, tenant: int | str | None) -> int:
+    def _peer_number(self, name: str, tenant: int | str | None) -> PeerNumber:
         try:
             return ROOT.find_peer(self._machine.state, name, tenant).number if name else ANY_PEER
         except NotFoundError:
@@ -100,7 +101,7 @@ class Contacts:
 
     def _merge(self, reports: dict[str, ContactsReply]) -> list[ContactView]:
         """Merge the servers' lists of sent notifications by pair of peers, newest pair first."""
-        pairs: dict[tuple[int, int], list[NotificationView]] = {}
+        pairs: dict[tuple[PeerNumber, PeerNumber], list[NotificationView]] = {}
         for server, report in reports.items():
             for contact in report.contacts:
                 notification: NotificationView = {

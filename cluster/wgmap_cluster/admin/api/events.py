@@ -19,6 +19,7 @@ from pydantic import Field
 from typing_extensions import TypedDict
 
 from wgmap.errors import GoneError, UnavailableError
+from wgmap.identifiers import TenantId
 from wgmap_cluster.admin.api.barrier import ReadBarrier
 from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.fields import TenantRef, format_time
@@ -99,7 +100,7 @@ class EventHub:
         self.observations = deque[Observation](maxlen=MAX_OBSERVATIONS)  # oldest first
         self._observed = 0  # the number of observations by this process
         self.open_streams = Counter[object]()  # open streams, by caller
-        self._wakeups = defaultdict[int | None, asyncio.Event](asyncio.Event)  # by tenant
+        self._wakeups = defaultdict[TenantId | None, asyncio.Event](asyncio.Event)
         self._closed = False
         self._leader: str | None = None
         self._connected: dict[str, bool] = {}  # by server
@@ -119,10 +120,12 @@ class EventHub:
     def _end(self, caller: Caller, tenant: str | None) -> str:
         return self._feed(caller.select_tenant(self._machine.state, tenant)).end()
 
-    def _feed(self, tenant: int | None) -> Feed:
+    def _feed(self, tenant: TenantId | None) -> Feed:
         return Feed(self._machine.state, tenant)
 
-    def recent(self, tenant: int | None = None, *, hide_managed: bool = False) -> list[EventView]:
+    def recent(
+        self, tenant: TenantId | None = None, *, hide_managed: bool = False
+    ) -> list[EventView]:
         """Return the last events of a tenant, or those of the whole cluster.
 
         The cluster's include the changes of leader and reachability that this server has observed.
@@ -166,7 +169,9 @@ class EventHub:
             async for chunk in chunks:
                 yield chunk
 
-    async def _replay(self, tenant: int | None, position: str, *, hide_managed: bool) -> Chunks:
+    async def _replay(
+        self, tenant: TenantId | None, position: str, *, hide_managed: bool
+    ) -> Chunks:
         feed = self._feed(tenant)
         events = feed.after(position)
         for start in range(0, len(events), EVENTS_PER_CHUNK):
@@ -175,7 +180,7 @@ class EventHub:
             yield _json_lines(_view(feed, event) for event in visible)
 
     async def _follow(
-        self, origin: Origin, tenant: int | None, given: str | None, *, hide_managed: bool
+        self, origin: Origin, tenant: TenantId | None, given: str | None, *, hide_managed: bool
     ) -> Chunks:
         name = origin.operator
         stream_owner = origin.person or name  # People of two tenants may have one name.
@@ -214,7 +219,7 @@ class EventHub:
             return not await self._is_current()
         return True
 
-    async def _wait(self, tenant: int | None) -> bool:
+    async def _wait(self, tenant: TenantId | None) -> bool:
         """Wait for new events in a feed; return False after KEEPALIVE_S without any."""
         try:
             async with asyncio.timeout(KEEPALIVE_S):
@@ -222,7 +227,7 @@ class EventHub:
         except TimeoutError:
             return False
 
-    def _wake(self, tenants: Iterable[int | None]) -> None:
+    def _wake(self, tenants: Iterable[TenantId | None]) -> None:
         for tenant in self._wakeups.keys() & tenants:
             self._wakeups.pop(tenant).set()
 

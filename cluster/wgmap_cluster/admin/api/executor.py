@@ -25,6 +25,7 @@ from wgmap.errors import (
     UnavailableError,
     WgmapError,
 )
+from wgmap.identifiers import DEFAULT_TENANT, TenantId
 from wgmap_cluster.log.interface import OperatorsLog, Outcome
 from wgmap_cluster.state.commands import (
     Command,
@@ -100,8 +101,9 @@ class Executor:
         # The request's own barrier may be old by now, or a command before this one has lost a race.
         if await self._log.read_barrier(BARRIER_TIMEOUT_S) is None:
             raise UnavailableError(NO_QUORUM)
-        tenant = acting_tenant(self._machine.state, command) or 0
-        lock = self._locks.setdefault(tenant, asyncio.Lock()) if tenant else nullcontext()
+        tenant = acting_tenant(self._machine.state, command) or DEFAULT_TENANT
+        is_default = tenant == DEFAULT_TENANT
+        lock = nullcontext() if is_default else self._locks.setdefault(tenant, asyncio.Lock())
         result: Done | Refused = Refused(Reason.RACED)
         for _ in range(MAX_ATTEMPTS):
             async with lock:
@@ -115,7 +117,7 @@ class Executor:
         refusal.position = result.position
         raise refusal
 
-    async def _attempt(self, command: Command, tenant: int) -> Done | Refused:
+    async def _attempt(self, command: Command, tenant: TenantId) -> Done | Refused:
         try:
             command = decode(encode(command))  # Only decoding checks the limits of the fields.
             command = await self._proposer.complete(self._machine.state, command)
@@ -130,7 +132,7 @@ class Executor:
         except RefusedError as error:
             return error.refused
 
-    def _charge(self, tenant: int, cost: int, *, is_urgent: bool) -> None:
+    def _charge(self, tenant: TenantId, cost: int, *, is_urgent: bool) -> None:
         wait_s = self._quota.take(self._machine.state, tenant, cost, now(), is_urgent=is_urgent)
         if wait_s:
             raise TooFastError("this tenant has used up its share of changes", ceil(wait_s))

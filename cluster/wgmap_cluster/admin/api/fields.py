@@ -11,6 +11,7 @@ from pydantic import AfterValidator, Field, PlainValidator, StringConstraints, W
 from wgmap.addresses import IPNetwork, prefix_from_bytes, prefix_to_bytes
 from wgmap.config import NetworkField, explained
 from wgmap.errors import UnavailableError
+from wgmap.identifiers import PackedPrefix, PeerNumber, TenantId
 from wgmap.protocol.shared_gateways import SEATS
 from wgmap_cluster.state.commands import Reason
 from wgmap_cluster.state.peer_spec import (
@@ -31,7 +32,7 @@ GatewayName: TypeAlias = Annotated[
     explained("must be 1 to 61 small letters, digits or '-' that begin with a letter or digit"),
 ]
 TENANT_NAME_PATTERN = "[a-z0-9][a-z0-9_.-]{0,62}"
-MAX_TENANT = (1 << 32) - 1
+MAX_TENANT = TenantId((1 << 32) - 1)
 
 
 def _check_tenant_name(name: object) -> str:
@@ -94,12 +95,12 @@ def validity(max_days: int) -> AfterValidator:
     return AfterValidator(check)
 
 
-def pack_prefixes(networks: Iterable[IPNetwork]) -> tuple[bytes, ...]:
+def pack_prefixes(networks: Iterable[IPNetwork]) -> tuple[PackedPrefix, ...]:
     """Convert prefixes to the bytes that rows and commands hold."""
     return tuple(map(prefix_to_bytes, networks))
 
 
-def format_prefixes(prefixes: Iterable[bytes]) -> list[str]:
+def format_prefixes(prefixes: Iterable[PackedPrefix]) -> list[str]:
     """Convert the prefixes of a row to CIDR notation."""
     return [str(prefix_from_bytes(prefix)) for prefix in prefixes]
 
@@ -114,7 +115,7 @@ def format_time(unix_time: int) -> str:
     return datetime.fromtimestamp(unix_time, UTC).isoformat()
 
 
-def peer_name(state: State, number: int) -> str:
+def peer_name(state: State, number: PeerNumber) -> str:
     """Return the name of the peer that a row refers to.
 
     Raises UnavailableError if the peer is missing, which happens only during a restore.

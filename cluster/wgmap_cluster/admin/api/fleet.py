@@ -6,6 +6,7 @@ from operator import attrgetter, itemgetter
 
 from typing_extensions import TypedDict
 
+from wgmap.identifiers import DEFAULT_TENANT, TenantId
 from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.fields import TenantRef
 from wgmap_cluster.admin.api.route import Route
@@ -25,7 +26,7 @@ from wgmap_cluster.log.interface import Problem
 from wgmap_cluster.runtime.rate_limit import round_robin
 from wgmap_cluster.state.audit import clones
 from wgmap_cluster.state.machine import Machine
-from wgmap_cluster.state.rows import DEFAULT_TENANT, Role
+from wgmap_cluster.state.rows import DEFAULT_TENANT_ROW, Role
 
 MAX_WARNINGS = 20
 
@@ -48,7 +49,7 @@ class StatusCountsView(TypedDict):
     revoked: int
 
 
-def status_counts(fleet: Fleet, tenant: int | None) -> StatusCountsView:
+def status_counts(fleet: Fleet, tenant: TenantId | None) -> StatusCountsView:
     """Count the peers of one tenant, or with None of all tenants, by their status."""
     return {
         "online": fleet.count_unmanaged("online", tenant),
@@ -102,12 +103,12 @@ class FleetSummary:
         Groups outside the default tenant, and groups without members, cause only warnings.
         """
         gateways = filter(None, (health.outage() for health in self._gateways().values()))
-        self._fleet.step(0)
-        groups = self._fleet.first(UNHELD, 0, MAX_WARNINGS)
+        self._fleet.step(DEFAULT_TENANT)
+        groups = self._fleet.first(UNHELD, DEFAULT_TENANT, MAX_WARNINGS)
         used = (group for group in groups if self._fleet.count(group_facet(group.number)))
         return [*gateways, *(unheld_problem(self._machine.state, group) for group in used)]
 
-    def summarize(self, tenant: int | None = None) -> FleetView:
+    def summarize(self, tenant: TenantId | None = None) -> FleetView:
         """Return peer counts and warnings, without waiting for the peer index to catch up.
 
         Just after a start they may therefore be incomplete.
@@ -146,7 +147,7 @@ class FleetSummary:
             "warnings": warnings,
         }
 
-    def _unsigned_warnings(self, tenant: int | None) -> Iterator[WarningView]:
+    def _unsigned_warnings(self, tenant: TenantId | None) -> Iterator[WarningView]:
         """Warn of the tenants whose changeover to signing is incomplete."""
         state = self._machine.state
         for number in sorted(+state.signed_counts) if tenant is None else [tenant]:
@@ -161,11 +162,11 @@ class FleetSummary:
     def _gateway_warnings(self) -> Iterator[WarningView]:
         for health in self._gateways().values():
             for what, fix in filter(None, (health.outage(), *health.seat_problems())):
-                yield {"tenant": DEFAULT_TENANT.name, "what": what, "fix": fix}
+                yield {"tenant": DEFAULT_TENANT_ROW.name, "what": what, "fix": fix}
             for tenant, (what, fix) in health.tenant_problems():
                 yield {"tenant": tenant, "what": what, "fix": fix}
 
-    def _outage_of(self, number: int) -> Iterator[WarningView]:
+    def _outage_of(self, number: TenantId) -> Iterator[WarningView]:
         """Warn a tenant that its shared gateway is not serving it. Only operators see why."""
         tenant = self._machine.state.tenant(number)
         if tenant is None or tenant.placement is None:
@@ -177,7 +178,7 @@ class FleetSummary:
             fix = f"the cluster's operator finds the reason with wgmap gateway show {gateway}"
             yield {"tenant": tenant.name, "what": what, "fix": fix}
 
-    def _clone_warnings(self, tenant: int | None) -> list[WarningView]:
+    def _clone_warnings(self, tenant: TenantId | None) -> list[WarningView]:
         """Return a warning for each cloned host, whose identity is in use on several machines.
 
         Any host can fake a clone, so the cluster's health ignores them.
@@ -185,7 +186,7 @@ class FleetSummary:
         state = self._machine.state
         warnings: list[WarningView] = []
         for (number, name), detail in sorted(clones(state, tenant=tenant).items()):
-            peer = f"{name} of {state.tenant_label(number)}" if number else name
+            peer = name if number == DEFAULT_TENANT else f"{name} of {state.tenant_label(number)}"
             what = f"{peer} is cloned; {detail}"
             fix = f"run wgmap-agent join --new on the copy of {peer}"
             warnings.append({"tenant": state.tenant_label(number), "what": what, "fix": fix})

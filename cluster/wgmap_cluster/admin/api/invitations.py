@@ -9,6 +9,7 @@ from typing_extensions import TypedDict
 
 from wgmap.config import NameField, explained
 from wgmap.errors import NotFoundError
+from wgmap.identifiers import DEFAULT_TENANT, TenantId
 from wgmap.protocol import joining
 from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.cluster_key import current_key
@@ -113,7 +114,7 @@ class Invitations:
         return await self._create(body, origin, server=name)
 
     async def _create(
-        self, body: Invitation, origin: Origin, tenant: int = 0, server: str = ""
+        self, body: Invitation, origin: Origin, tenant: TenantId = DEFAULT_TENANT, server: str = ""
     ) -> InvitedView:
         cluster_key = await current_key(self._machine, self._log, self._execute)
         state = self._machine.state

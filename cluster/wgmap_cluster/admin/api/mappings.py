@@ -15,6 +15,7 @@ from typing_extensions import TypedDict
 from wgmap.addresses import prefix_from_bytes, prefix_to_bytes
 from wgmap.config import AddressField, NetworkField
 from wgmap.errors import ConfigError, NotFoundError, UnavailableError
+from wgmap.identifiers import TenantId
 from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.fields import TenantRef, format_key, peer_name
 from wgmap_cluster.admin.api.paging import DEFAULT_PAGE_SIZE, Cursor, Page, Search, SearchTerm, scan
@@ -196,7 +197,7 @@ class Mappings:
         }
 
 
-def _mappings_of(state: State, tenant: int) -> Iterator[Mapping]:
+def _mappings_of(state: State, tenant: TenantId) -> Iterator[Mapping]:
     """Yield the mappings of a tenant. Its peers may change or move away meanwhile."""
     for peer in state.numbers_in(tenant):
         rows = state.mappings_of(peer)

@@ -16,6 +16,7 @@ from typing import Annotated, Any, Generic, NamedTuple, TypeAlias, TypeVar
 from pydantic import Field
 
 from wgmap.addresses import prefix_to_bytes
+from wgmap.identifiers import PackedPrefix
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.state.prefixes import overlaps
 
@@ -46,7 +47,7 @@ class SearchTerm:
     def __init__(self, text: str) -> None:
         text = text.strip()
         self.text = text.lower()
-        self.prefix: bytes | None = None
+        self.prefix: PackedPrefix | None = None
         self.address: bytes | None = None
         self.key: bytes | None = None
         with contextlib.suppress(ValueError):
@@ -57,14 +58,18 @@ class SearchTerm:
             self.key = bytes(PublicKey.parse(text))
 
     def matches(
-        self, text: str, prefixes: Iterable[bytes], key: bytes, addresses: Collection[bytes | None]
+        self,
+        text: str,
+        prefixes: Iterable[PackedPrefix],
+        key: bytes,
+        addresses: Collection[bytes | None],
     ) -> bool:
         """Return whether the search term is in a row's text, or fits its key, address or prefix."""
         if self.text in text.lower() or self.key == key or self.address in addresses:
             return True
         return self.overlaps(prefixes)
 
-    def overlaps(self, prefixes: Iterable[bytes]) -> bool:
+    def overlaps(self, prefixes: Iterable[PackedPrefix]) -> bool:
         """Return whether the search term is an address or prefix that overlaps a given prefix."""
         wanted = self.prefix
         return wanted is not None and any(overlaps(wanted, prefix) for prefix in prefixes)

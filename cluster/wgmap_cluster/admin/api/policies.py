@@ -15,6 +15,7 @@ from wgmap.addresses import literal_address
 from wgmap.clock import now
 from wgmap.config import NameField, Section
 from wgmap.errors import ConfigError, NotFoundError, UnavailableError
+from wgmap.identifiers import TenantId
 from wgmap.internet import is_public
 from wgmap.limits.token_bucket import RateLimiter
 from wgmap.protocol.grants import Service
@@ -139,7 +140,7 @@ class Policies:
         self._confirmations = confirmations
         self._children = PolicyChildren(meter)
         self._tenant_limit = RateLimiter(*TENANT_RATE)
-        self._busy_tenants: set[int | None] = set()
+        self._busy_tenants: set[TenantId | None] = set()
 
     def routes(self) -> list[Route]:
         """Return the routes of this resource."""
@@ -365,7 +366,7 @@ class Policies:
         name = f"the policy of tenant {state.tenant_label(command.tenant)}"
         return await self._confirmations.execute(command, name, for_agents=True)
 
-    def _find_tenant(self, caller: Caller, tenant: int | str | None) -> int:
+    def _find_tenant(self, caller: Caller, tenant: int | str | None) -> TenantId:
         require_complete(self._machine.state)
         return caller.find_tenant(self._machine.state, tenant)
 
@@ -373,16 +374,16 @@ class Policies:
         limits = file.TENANT_LIMITS if caller.is_tenant else file.OPERATOR_LIMITS
         return await self._children.run(caller.tenant, Parse(body.text, limits), bytes)
 
-    def _content(self, tenant: int) -> bytes | None:
+    def _content(self, tenant: TenantId) -> bytes | None:
         state = self._machine.state
         row = state.policies.get(tenant)
         return None if row is None else policies.content(state, tenant, row.digest)
 
-    def _document(self, tenant: int) -> Document | None:
+    def _document(self, tenant: TenantId) -> Document | None:
         content = self._content(tenant)
         return None if content is None else _decode(content)
 
-    def _find_exit(self, tenant: int, name: str, destination: str) -> End:
+    def _find_exit(self, tenant: TenantId, name: str, destination: str) -> End:
         """Return the destination of an ACL check: a public address behind the named exit node.
 
         Raises NotFoundError or ConfigError.
@@ -395,7 +396,7 @@ class Policies:
             raise ConfigError(f"an exit forwards only to public addresses, not to {destination!r}")
         return end._replace(address=host(address.packed))
 
-    def _find_end(self, tenant: int, given: str) -> End:
+    def _find_end(self, tenant: TenantId, given: str) -> End:
         """Return the peer with a name, or the one that has an address. Raises NotFoundError."""
         state = self._machine.state
         peer = state.peer(given, tenant)

@@ -24,7 +24,7 @@ from wgmap_cluster.listeners import certificates
 from wgmap_cluster.log.interface import LogStatus, OperatorsLog
 from wgmap_cluster.log.voters import OperatorsVoters, voter_names
 from wgmap_cluster.state.machine import Machine, digest
-from wgmap_cluster.state.rows import DEFAULT_TENANT, Role
+from wgmap_cluster.state.rows import DEFAULT_TENANT_ROW, Role
 from wgmap_cluster.stream.messages import CountersView
 from wgmap_cluster.stream.notes import ClusterTime, ServerNote
 
@@ -117,7 +117,7 @@ class Status:
         risks = [*certificate_problems(facts, certificates.WARNING_S), *backup_problems(facts)]
         risks += capacity_problems(facts, state)
         warnings = [
-            WarningView(tenant=DEFAULT_TENANT.name, what=what, fix=fix) for what, fix in risks
+            WarningView(tenant=DEFAULT_TENANT_ROW.name, what=what, fix=fix) for what, fix in risks
         ]
         warnings += fleet["warnings"]
         reported = {problem["what"] for problem in problems}

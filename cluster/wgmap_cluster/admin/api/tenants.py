@@ -14,6 +14,7 @@ from typing_extensions import TypedDict
 from wgmap.clock import now
 from wgmap.config import Section, explained
 from wgmap.errors import ChangedError, ConfigError
+from wgmap.identifiers import DEFAULT_TENANT, PeerNumber, TenantId
 from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.confirmations import Confirmations, ConfirmedView
 from wgmap_cluster.admin.api.executor import Execute
@@ -55,7 +56,7 @@ from wgmap_cluster.state.gateways import is_silent
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.placements import can_be_placed, is_leaving
 from wgmap_cluster.state.quota import byte_limit, mapping_limit, peer_limit
-from wgmap_cluster.state.rows import DEFAULT_TENANT, Placement, Role, Tenant
+from wgmap_cluster.state.rows import Placement, Role, Tenant
 from wgmap_cluster.state.tenants import etag, merge, settings_hash
 from wgmap_cluster.stream.notes import ClusterTime
 
@@ -107,7 +108,7 @@ class TenantChange(Section):
     gateway_exit: StrictBool | None = None  # whether that forwards to the Internet for the tenant
     device_pool: Prefixes | None = None  # of its devices there; by default the overlay's last /24
 
-    def command(self, number: int | None, origin: Origin) -> SetTenant:
+    def command(self, number: TenantId | None, origin: Origin) -> SetTenant:
         """Return the command that makes these changes. A number of None adds a tenant."""
         return SetTenant(
             number,
@@ -131,14 +132,14 @@ class NewTenant(TenantChange):
     """A tenant to add. Give ``instance_id`` only if plain LISP clients need a certain one."""
 
     name: TenantName
-    instance_id: Annotated[int, Field(strict=True, ge=1, le=MAX_TENANT)] | None = None
+    instance_id: Annotated[TenantId, Field(strict=True, ge=1, le=MAX_TENANT)] | None = None
 
 
 class TenantView(TypedDict):
     """A tenant in ``wgmap tenant list``."""
 
     name: str
-    instance_id: int  # in LISP messages
+    instance_id: TenantId  # in LISP messages
     state: TenantState
     suspended: bool  # also while it is being deleted
     overlay: list[str]
@@ -200,7 +201,7 @@ def _require_etag(revision: int | None, row: Tenant) -> None:
 
 
 def _position(rank: int, name: str) -> tuple[int, str]:
-    return rank, natural_order(name, 0)
+    return rank, natural_order(name, DEFAULT_TENANT)
 
 
 def _parse_cursor(cursor: str) -> tuple[int, str]:
@@ -263,7 +264,7 @@ class Tenants:
             return wanted in text and state in (None, _state_of(row))
 
         @cache  # A rank that changed during the scan would break the order.
-        def rank(number: int) -> int:
+        def rank(number: TenantId) -> int:
             return self._rank(number, order)
 
         visible = (row for row in self._machine.state.all_tenants() if caller.sees(row.number))
@@ -275,11 +276,11 @@ class Tenants:
         cursor = f"{rank(page[-1].number)},{page[-1].name}" if next(rows, None) else None
         return Page(map(self._view, page), total, cursor)
 
-    def _rank(self, number: int, order: Order) -> int:
+    def _rank(self, number: TenantId, order: Order) -> int:
         """Return a tenant's primary sort key. The name breaks ties."""
         match order:
             case "name":
-                return int(number != DEFAULT_TENANT.number)
+                return int(number != DEFAULT_TENANT)
             case "peers":
                 return -self._machine.state.own_peer_count(number)
             case "offline":
@@ -393,7 +394,7 @@ class Tenants:
         placement = self._machine.state.placement(number)
         hosts = 0
         seats: list[int] = []
-        if with_peers and number != DEFAULT_TENANT.number:
+        if with_peers and number != DEFAULT_TENANT:
             if not row.suspended:
                 await self._execute(SuspendTenant(number, True, origin))
             hosts = await self._wait_for_hosts(number)
@@ -420,7 +421,7 @@ class Tenants:
             await asyncio.sleep(POLL_S)
         return []
 
-    async def _wait_for_hosts(self, tenant: int) -> int:
+    async def _wait_for_hosts(self, tenant: TenantId) -> int:
         """Wait for a tenant's hosts to confirm its suspension; return how many have not.
 
         A deleted host has no control tunnel, so this is the last chance to notify the host. The
@@ -441,7 +442,7 @@ class Tenants:
             numbers = hosts
             await asyncio.sleep(POLL_S)
 
-    async def _unconfirmed(self, numbers: list[int]) -> list[int]:
+    async def _unconfirmed(self, numbers: list[PeerNumber]) -> list[PeerNumber]:
         """Return the given hosts that have ever run, but not confirmed their current settings."""
         hosts = []
         for start in range(0, len(numbers), PEERS_PER_BATCH):

@@ -7,6 +7,7 @@ from pydantic import AfterValidator, Field, model_validator
 from typing_extensions import TypedDict
 
 from wgmap.config import Section
+from wgmap.identifiers import TenantId
 from wgmap_cluster.admin import tokens
 from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.confirmations import Confirmations, ConfirmedView
@@ -146,7 +147,7 @@ class Tokens:
             batch = made[start : start + MAX_REWRITTEN_INVITATIONS]
             await self._execute(KeepInvitations(batch, origin))
 
-    def _rights_view(self, name: str, role: Role, tenant: int | None) -> RightsView:
+    def _rights_view(self, name: str, role: Role, tenant: TenantId | None) -> RightsView:
         return {
             "name": name,
             "role": role.name.lower(),

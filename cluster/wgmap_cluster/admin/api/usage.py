@@ -8,6 +8,7 @@ from hashlib import sha256
 
 from typing_extensions import TypedDict
 
+from wgmap.identifiers import PeerNumber, TenantId
 from wgmap.protocol.shared_gateways import SeatReport
 from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.fields import PeerName, TenantRef
@@ -122,18 +123,20 @@ class UsageReports:
         else:
             numbers = list(state.tenant_index.keys(caller.find_tenant(state, tenant), "device"))
         devices = [state.peers[number] for number in numbers]
-        reports: dict[int, DeviceUsage] = {}
+        reports: dict[PeerNumber, DeviceUsage] = {}
         for start in range(0, len(numbers), DEVICES_PER_QUERY):
             reports |= await self._newest_reports(
                 numbers[start : start + DEVICES_PER_QUERY], caller
             )
         return (_device_view(state, device, reports.get(device.number)) for device in devices)
 
-    async def _newest_reports(self, devices: list[int], caller: Caller) -> dict[int, DeviceUsage]:
+    async def _newest_reports(
+        self, devices: list[PeerNumber], caller: Caller
+    ) -> dict[PeerNumber, DeviceUsage]:
         query = DeviceUsageQuery(0, tuple(devices))
         servers = [self._name, *connected_notes(self._log.status())]
         replies = await self._responders.ask(caller.tenant, servers, query, DeviceUsageReply)
-        newest: dict[int, DeviceUsage] = {}
+        newest: dict[PeerNumber, DeviceUsage] = {}
         for reply in replies.values():
             for device, report in reply.by_device.items():
                 if device not in newest or report.at < newest[device].at:
@@ -154,7 +157,7 @@ def _device_view(state: State, device: Peer, report: DeviceUsage | None) -> Devi
     }
 
 
-def _view(state: State, tenant: int) -> UsageView:
+def _view(state: State, tenant: TenantId) -> UsageView:
     totals = totals_of(state, tenant)
     return {
         "tenant": state.tenant_label(tenant),

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from wgmap.cli.api_client import Client, path_segment
 from wgmap.errors import ConfigError, ConflictError
+from wgmap.identifiers import TenantId
 from wgmap_cluster.cli.peers import PAGE_SIZE, fetch_peers
 from wgmap_cluster.cli.trust.registrar import Fields
 from wgmap_cluster.cli.trust.signing import check_same_tenant, decode, encode, parse_prefixes
@@ -57,7 +58,7 @@ def fetch_settings(client: Client, tenant: str) -> Settings:
     domain = view["domain"] or ""
     if not re.fullmatch("[a-z0-9.-]*", domain):
         raise ConflictError(f"the server's domain is no DNS name: {domain!a}")
-    return Settings(tenant, overlay, pool, domain, instance_id=int(view["instance_id"]))
+    return Settings(tenant, overlay, pool, domain, instance_id=TenantId(int(view["instance_id"])))
 
 
 def check_agreement(own: Settings, shown: Settings) -> None:

@@ -25,6 +25,7 @@ from wgmap.errors import (
     UnavailableError,
     WgmapError,
 )
+from wgmap.identifiers import PackedPrefix, TenantId
 from wgmap.protocol import joining
 from wgmap.protocol.trust import Certificate, Credentials, Kind
 from wgmap.wg.keys import KEY_BYTES, PublicKey
@@ -67,7 +68,7 @@ def open_registrar(client: Client, path: Path, tenant: str | None) -> "SigningRe
     return SigningRegistrar(client, signer, path)
 
 
-def check_same_tenant(path: Path, own: Settings, instance_id: int) -> None:
+def check_same_tenant(path: Path, own: Settings, instance_id: TenantId) -> None:
     """Raise ConflictError unless the signing directory belongs to the tenant with this instance ID.
 
     A tenant's name is not enough: it can pass to another customer, whose hosts would then trust the
@@ -426,7 +427,7 @@ def parse_key(field: str, key: str) -> PublicKey:
         raise ConfigError(f"{field}: {error}") from error
 
 
-def parse_prefixes(field: str, prefixes: Iterable[str]) -> tuple[bytes, ...]:
+def parse_prefixes(field: str, prefixes: Iterable[str]) -> tuple[PackedPrefix, ...]:
     """Parse the prefixes of a field. Raises ConfigError."""
     try:
         return tuple(prefix_to_bytes(parse_network(prefix)) for prefix in prefixes)
@@ -490,7 +491,7 @@ def _key_field(certificate: Certificate) -> dict[str, str]:
     return {field: encode(certificate.holder)} if field else {}
 
 
-def _texts(prefixes: Iterable[bytes]) -> list[str]:
+def _texts(prefixes: Iterable[PackedPrefix]) -> list[str]:
     return list(map(text, prefixes))
 
 

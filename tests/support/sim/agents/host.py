@@ -19,6 +19,7 @@ from support.sim.agents.loop import Loop
 from support.sim.agents.network import Datagram, Machine, Network
 from support.sim.agents.wireguard import Payload, WireGuardInterface
 from wgmap.addresses import Endpoint, IPAddress, IPNetwork, prefix_to_bytes, relay_address
+from wgmap.identifiers import TenantId
 from wgmap.net.received import Received
 from wgmap.protocol import nat_probe, parts, search
 from wgmap.protocol.cluster_key import ClusterKey
@@ -162,7 +163,7 @@ class Host(Machine):
 
     def identity(self) -> Identity:
         return Identity(
-            tenant=self.tenant,
+            tenant=TenantId(self.tenant),
             prefixes=self.prefixes,
             overlay=(OVERLAY,),
             control_address=self.control_address,
@@ -401,7 +402,7 @@ class Host(Machine):
         if server is None:
             super().send_udp(kind, port, destination, content, length, source=source)
         elif not self.kernel.is_blocked(address):
-            own = relay_address(server.key, self.control_address, self.tenant)
+            own = relay_address(server.key, self.control_address, TenantId(self.tenant))
             datagram = Datagram(kind, Endpoint(own, port), destination, content, length)
             self.control.send(Payload(own, address, datagram, "relay"))
 

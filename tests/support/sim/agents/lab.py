@@ -28,6 +28,7 @@ from support.sim.agents.server import server_info
 from support.sim.agents.signing import Signing
 from support.sim.agents.world import World
 from wgmap.addresses import IPAddress, prefix_to_bytes
+from wgmap.identifiers import PeerNumber, TenantId
 from wgmap.lisp import codec
 from wgmap.lisp.messages import MapNotify, Record
 from wgmap.protocol.cluster_key import ClusterKey
@@ -164,7 +165,7 @@ class Lab:
         )
         host.prefixes += tuple(map(ip_network, subnets))
         self.hosts.append(host)
-        if self.state.peer(host.name, tenant) is None:  # Otherwise the host is a clone.
+        if self.state.peer(host.name, TenantId(tenant)) is None:  # Otherwise the host is a clone.
             self.enrol(number, *map(str, host.prefixes), tenant=tenant)
         if self.signing is not None:
             host.credentials = self.signing.credentials.get(host.name)
@@ -188,7 +189,9 @@ class Lab:
     def set_peer(self, host: Node, **settings: Any) -> None:
         """Change some fields of the ``PeerSpec`` of a host or device."""
         machine = self.driver.machine
-        self._require(state_machine.set_peer(machine, host.name, tenant=host.tenant, **settings))
+        self._require(
+            state_machine.set_peer(machine, host.name, tenant=TenantId(host.tenant), **settings)
+        )
 
     def make_exit(self, host: Host) -> None:
         """Make a host an exit node, and wait for its agent. It then answers for the Internet."""
@@ -232,8 +235,10 @@ class Lab:
         """Create and enrol a device, whose number no host may have. Its tunnel is still off."""
         device = Device(self.network, number, eid, nat)
         prefixes = (prefix_to_bytes(ip_network(eid)),)
-        spec = PeerSpec(prefixes, group=self._gateway_group_number(), device_key=bytes(device.key))
-        self._require(groups.add(commands.NewPeer(device.name, device.tenant, spec)))
+        spec = PeerSpec(
+            prefixes, group=PeerNumber(self._gateway_group_number()), device_key=bytes(device.key)
+        )
+        self._require(groups.add(commands.NewPeer(device.name, TenantId(device.tenant), spec)))
         return device
 
     def _gateway_group_number(self) -> int:
@@ -337,12 +342,12 @@ class Lab:
 
     def registration(self, host: Host) -> Registration:
         """Return the last Map-Register of a host that the log has."""
-        return self.state.registrations[self._peer_number(host)]
+        return self.state.registrations[PeerNumber(self._peer_number(host))]
 
     def records_of(self, host: Host) -> tuple[Record, ...]:
         """Return the records of a host as the first server sends them with a lease."""
         answers = self.servers[0].service.consumer.answers
-        records = answers.peer_records(self._peer_number(host)).records
+        records = answers.peer_records(PeerNumber(self._peer_number(host))).records
         header = codec.map_notify_header(0, len(records), identified=False)
         notify = codec.decode(header + b"".join(records))
         assert isinstance(notify, MapNotify)
@@ -350,7 +355,7 @@ class Lab:
 
     def registered_addresses(self, host: Host) -> list[str]:
         """Return the underlay addresses in the mapping of a host."""
-        mapping = self.state.mappings[host.tenant, prefix_to_bytes(host.prefixes[0])]
+        mapping = self.state.mappings[TenantId(host.tenant), prefix_to_bytes(host.prefixes[0])]
         return [str(ip_address(locator.address)) for locator in mapping.locators]
 
     def _peer_number(self, host: Host) -> int:

@@ -12,6 +12,7 @@ from support.sim.agents.keys import control_key_of
 from support.sim.agents.network import Datagram, Machine, Network
 from support.sim.agents.wireguard import Payload, WireGuardInterface
 from wgmap.addresses import HostPort, IPAddress, host_prefix, relay_address
+from wgmap.identifiers import TenantId
 from wgmap.lisp import codec
 from wgmap.lisp.messages import MapNotify, Record
 from wgmap.protocol import parts, search
@@ -74,7 +75,7 @@ class ServerHost(Machine):
 
     def admit(self, host: Host) -> None:
         """Accept the control tunnel of a host."""
-        relay = relay_address(self.info.control_key, host.control_address, host.tenant)
+        relay = relay_address(self.info.control_key, host.control_address, TenantId(host.tenant))
         allowed_ips = host_prefix(host.control_address), host_prefix(relay)
         self.wireguard.configure(PeerConfig(host.control.key, None, allowed_ips))
 

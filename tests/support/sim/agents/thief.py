@@ -17,6 +17,7 @@ from support.sim.agents.lab import Lab
 from support.sim.agents.network import Datagram, Machine
 from support.sim.agents.wireguard import Payload, WireGuardInterface
 from wgmap.addresses import Endpoint, IPAddress, prefix_to_bytes
+from wgmap.identifiers import PackedPrefix
 from wgmap.lisp import codec
 from wgmap.lisp.messages import BEGINS, NOTIFIES, Locator, MapNotify, MapReply, Record
 from wgmap.protocol import trust
@@ -66,7 +67,9 @@ FORGERIES: tuple[Forgery, ...] = (
 
 def self_signed(kind: trust.Kind, holder: bytes, prefix: bytes) -> bytes:
     """Return a certificate from the attacker's own signing key."""
-    certificate = trust.Certificate(kind, holder, "thief", (prefix,), serial=HIGH_SERIAL)
+    certificate = trust.Certificate(
+        kind, holder, "thief", (PackedPrefix(prefix),), serial=HIGH_SERIAL
+    )
     return trust.sign(SIGNING_SECRET, certificate)
 
 

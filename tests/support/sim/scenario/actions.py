@@ -17,6 +17,7 @@ from support.sim.agents.lab import Node
 from support.sim.agents.network import Fault
 from support.sim.agents.thief import FORGERIES, Thief
 from support.sim.scenario.site import DEVICE_NATS, PRINTER, TAGS, TENANT, Rule, Site
+from wgmap.identifiers import TenantId
 from wgmap_cluster.state.commands import Revoke, SetPolicy, SetSuspended, SuspendTenant
 
 Action: TypeAlias = Callable[[Site, Host], object]
@@ -227,7 +228,7 @@ def change_policy(site: Site, host: Host) -> object:
     rng = site.rng
     if host.tenant in site.policies and rng.random() < 0.3:
         del site.policies[host.tenant]
-        site.commit(SetPolicy(host.tenant, b"", "", ORIGIN))
+        site.commit(SetPolicy(TenantId(host.tenant), b"", "", ORIGIN))
         return f"none in tenant {host.tenant}"
     count = rng.choice((0, 2, 3, 4, 4))
     rules = [Rule(rng.choice(TAGS), rng.choice(TAGS), rng.choice(PORTS)) for _ in range(count)]
@@ -246,7 +247,7 @@ def change_tag(site: Site, node: Node) -> object:
 def suspend(site: Site, node: Node) -> object:
     if node not in site.suspended_nodes:
         site.suspended_nodes.append(node)
-        site.commit(SetSuspended(node.name, node.tenant, True, ORIGIN))
+        site.commit(SetSuspended(node.name, TenantId(node.tenant), True, ORIGIN))
     return node
 
 
@@ -255,7 +256,7 @@ def resume_all(site: Site, _: Host) -> object:
     nodes = [node for node in site.suspended_nodes if node not in site.revoked]
     site.suspended_nodes.clear()
     for node in nodes:
-        site.commit(SetSuspended(node.name, node.tenant, False, ORIGIN))
+        site.commit(SetSuspended(node.name, TenantId(node.tenant), False, ORIGIN))
     return [node.name for node in nodes]
 
 

@@ -12,14 +12,15 @@ from support.sim.agents.host import HOSTS_PER_TENANT, OVERLAY, Host
 from support.sim.agents.lab import Lab, Node
 from support.sim.agents.member import Member
 from support.sim.agents.thief import Thief
+from wgmap.identifiers import PeerNumber, TenantId
 from wgmap_cluster.state.commands import Command, Done
 
 DELAYS = 0.0, 0.002, 0.02, 0.08  # one way, in seconds
 NATS = "none", "none", "keep", "change", "symmetric", "cgnat", "firewall"
 DEVICE_NATS = "keep", "change", "symmetric", "cgnat"
 TAGS = "web", "db"
-TENANT = 1
-GROUP = 1  # its peer number
+TENANT = TenantId(1)
+GROUP = PeerNumber(1)  # its peer number
 LAN = ip_network("10.66.200.0/24")  # of the group
 PRINTER = ip_address("10.66.200.7")
 

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from wgmap.addresses import prefix_to_bytes
 from wgmap.errors import ConfigError
+from wgmap.identifiers import DEFAULT_TENANT, PeerId
 from wgmap.protocol.assignments import Answer, Assignment, decode_report, encode
 from wgmap_agent.assignment.acceptance import (
     ORDER_MEMORY_S,
@@ -44,7 +45,9 @@ def assignment(prefixes: str = ADDRESS, overlay: str = OVERLAY) -> Assignment:
         tuple(prefix_to_bytes(ip_network(text)) for text in texts.split())
         for texts in (prefixes, overlay)
     )
-    return Assignment("web1", 0, 1, suspended=False, prefixes=own, overlay=routed, domain="")
+    return Assignment(
+        "web1", DEFAULT_TENANT, PeerId(1), suspended=False, prefixes=own, overlay=routed, domain=""
+    )
 
 
 def follow(assigned: Assignment, **own: Any) -> Decision:

@@ -17,6 +17,7 @@ from wgmap.cli.exit import finish
 from wgmap.config import to_toml
 from wgmap.daemon.metrics.families import render
 from wgmap.errors import ConfigError, UnavailableError
+from wgmap.identifiers import DEFAULT_TENANT, PeerId
 from wgmap.protocol import assignments, joining
 from wgmap.protocol.joining import Answer, Invitation, InvitationError, InvitedServer, Status
 from wgmap.protocol.trust import Credentials
@@ -205,7 +206,9 @@ def test_an_interrupted_signed_join_cannot_be_completed_with_an_unsigned_invitat
 async def test_a_new_certificate_is_saved_and_shown(host: Host) -> None:
     await asyncio.to_thread(host.join, SIGNED)
     service = Service(host.path)
-    assigned = assignments.Assignment("web1", 0, 1, False, packed(ADDRESS), packed(*OVERLAY), "")
+    assigned = assignments.Assignment(
+        "web1", DEFAULT_TENANT, PeerId(1), False, packed(ADDRESS), packed(*OVERLAY), ""
+    )
     assigned = replace(assigned, certificate=RENEWED.certificate)
     with closing(service.store):
         service.loop = MagicMock()

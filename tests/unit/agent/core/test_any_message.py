@@ -20,6 +20,7 @@ from support.core_control import (
     net,
 )
 from wgmap.addresses import IPNetwork, host_prefix
+from wgmap.identifiers import PeerId, TenantId
 from wgmap.lisp.messages import (
     Action,
     Eid,
@@ -72,13 +73,16 @@ class Walk:
         addresses = (IDENTITY.control_address, *(one.control_address for one in SERVERS))
         lists: tuple[IPNetwork, ...] = (IDENTITY.control_prefix, *map(host_prefix, addresses))
         return Record(
-            Eid(rng.choice(PREFIXES if rng.random() < 0.8 else lists), rng.choice((7, 7, 7, 0))),
+            Eid(
+                rng.choice(PREFIXES if rng.random() < 0.8 else lists),
+                TenantId(rng.choice((7, 7, 7, 0))),
+            ),
             self.locators(),
             rng.choice((0, 1, 60, 1440)),
             rng.choice(tuple(Action)),
             authoritative=rng.random() < 0.7,
             version=rng.choice((0, 1, 4095)),
-            peer_id=rng.randrange(4),
+            peer_id=PeerId(rng.randrange(4)),
         )
 
     def message(self) -> MapReply | MapNotify:

@@ -6,6 +6,7 @@ from ipaddress import IPv4Address, IPv6Address, ip_network
 import pytest
 
 from wgmap.addresses import Endpoint, IPAddress
+from wgmap.identifiers import PeerId
 from wgmap.lisp.codec import encode
 from wgmap.lisp.messages import Eid, MapNotify, MapReply, Record
 from wgmap.lisp.sync_token import SyncToken
@@ -33,7 +34,7 @@ PEER = IPv4Address("192.0.2.1")
 
 
 def records(peer_id: int) -> tuple[Record, ...]:
-    return (Record(Eid(ip_network("10.66.0.1/32")), peer_id=peer_id),)
+    return (Record(Eid(ip_network("10.66.0.1/32")), peer_id=PeerId(peer_id)),)
 
 
 def about(peer_id: int, nonce: int, kind: type[MapNotify | MapReply] = MapNotify) -> bytes:

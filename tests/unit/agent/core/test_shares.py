@@ -13,6 +13,7 @@ from support.sim.agents.keys import key_of
 from support.sim.agents.lab import Lab
 from support.sim.agents.network import ALWAYS, Captured, Fault
 from wgmap.addresses import Endpoint, relay_address
+from wgmap.identifiers import PeerId
 from wgmap.lisp import codec
 from wgmap.lisp.messages import BEGINS, NOTIFIES, Eid, Locator, MapNotify, MapRequest, Record
 from wgmap_agent.core.data.early_crypto import PROBE_NUMBER, MessageType, Seal, Secrets
@@ -228,7 +229,7 @@ def test_a_peers_private_address_with_a_service_port_is_not_used_as_an_endpoint(
         Locator(public, DATA_PORT, hostile.data_key, private_address=private),
         Locator(relay, port, hostile.data_key, priority=254),
     )
-    record = Record(Eid(hostile.prefixes[0]), locators, 60, authoritative=True, peer_id=2)
+    record = Record(Eid(hostile.prefixes[0]), locators, 60, authoritative=True, peer_id=PeerId(2))
     notify = MapNotify(lab.lookup_nonce(CONTACT), (record,))
     sent = lab.network.capture()
     server.send_lisp(victim.control_address, "push", codec.encode(notify))

@@ -14,6 +14,7 @@ from support.waiting import eventually
 from wgmap.addresses import Endpoint, HostPort
 from wgmap.clock import now, wall_time
 from wgmap.errors import ConfigError, ConflictError, UnavailableError
+from wgmap.identifiers import PeerId
 from wgmap.protocol.cluster_key import ClusterKey
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.core.problems import Problems
@@ -23,7 +24,9 @@ from wgmap_agent.host.store import Store, make_keys
 
 KEYS = [PrivateKey.generate().public for _ in range(3)]
 PLACE = Endpoint.parse("[2001:db8::1]:51820")
-PEER = Mapping(KEYS[0], (PLACE,), {ipaddress.ip_network("10.66.2.0/24"): 0}, 1e9, None, peer_id=9)
+PEER = Mapping(
+    KEYS[0], (PLACE,), {ipaddress.ip_network("10.66.2.0/24"): 0}, 1e9, None, peer_id=PeerId(9)
+)
 SERVER = ServerInfo(
     "ms1",
     KEYS[1],
@@ -33,7 +36,7 @@ SERVER = ServerInfo(
 SAVED = Saved(
     1 << 62,
     7,
-    (5, 1 << 62),
+    (PeerId(5), PeerId(1 << 62)),
     (SERVER,),
     (PEER,),
     early=True,

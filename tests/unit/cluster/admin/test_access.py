@@ -21,6 +21,7 @@ from support.builders import groups, state_machine
 from support.builders.state_machine import ORIGIN
 from support.builders.tls_api import Opened, issue, opening
 from support.processes.ui_proxy import proxied
+from wgmap.identifiers import TenantId
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin.api import policies
 from wgmap_cluster.admin.http import auth, ui_files
@@ -104,8 +105,8 @@ ALLOWED: dict[tuple[str, str], tuple[tuple[str | None, ...], int, int]] = {
     ("GET", "/v1/usage/devices"): (READERS, 200, 200),
     ("GET", "/v1/whoami"): (READERS, 200, 200),
 }
-OWN = 7  # the tenant of a1, and of the tenants' tokens
-OTHER = 8
+OWN = TenantId(7)  # the tenant of a1, and of the tenants' tokens
+OTHER = TenantId(8)
 UNKNOWN_PATH = "/v1/unknown"
 # CONNECT names a host instead of a path (RFC 9110, 9.3.6), and has a test of its own.
 METHODS = (*(method.value for method in HTTPMethod if method != "CONNECT"), "PROPFIND")

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from support.builders.state_machine import ORIGIN, Driver, enrol, set_tenant
 from support.builders.tls_api import issue, opening
+from wgmap.identifiers import DEFAULT_TENANT, TenantId
 from wgmap_cluster.admin.audit_journal import ENTRIES_PER_BATCH, AuditJournal
 from wgmap_cluster.admin.http import auth
 from wgmap_cluster.state.commands import Note
@@ -20,7 +21,7 @@ async def test_a_tenant_sees_only_its_own_client_addresses_in_the_audit_trail(
     async with opening(tmp_path) as opened:
         await opened.cluster.apply(set_tenant(1))
         await opened.cluster.apply(enrol("cpe", 77, tenant=1))
-        tenant = await issue(opened.cluster, "acme", Role.OPERATE, 1)
+        tenant = await issue(opened.cluster, "acme", Role.OPERATE, TenantId(1))
         isp = opened.tokens["operate"]
         await opened.ask("POST", "/v1/peers/cpe/suspend", tenant)
         await opened.ask("POST", "/v1/peers/cpe/revoke", isp)
@@ -36,7 +37,9 @@ async def test_each_audit_entry_is_logged_once_as_one_escaped_line_across_restar
 ) -> None:
     caplog.set_level(logging.INFO, "wgmap.audit")
     driver = Driver()
-    note = Note("note", "a b=c", '"\n<3>forged', replace(ORIGIN, address="192.0.2.7"), 0)
+    note = Note(
+        "note", "a b=c", '"\n<3>forged', replace(ORIGIN, address="192.0.2.7"), DEFAULT_TENANT
+    )
     for _ in range(2):
         for _ in range(ENTRIES_PER_BATCH):
             driver.done(note)

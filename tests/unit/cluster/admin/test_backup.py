@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from support.builders.state_machine import ORIGIN, Driver, enrol, key, prefix, register
 from wgmap.errors import ConfigError
+from wgmap.identifiers import DEFAULT_TENANT, PeerNumber
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_cluster.admin import backup
 from wgmap_cluster.admin.backup import AHEAD, REVOCATION_GAP, RowConverter, ahead
@@ -161,7 +162,7 @@ def test_a_restore_keeps_rows_and_advances_versions_and_revocation_numbers() -> 
     driver = cluster()
     state = driver.machine.state
     (_, table) = restored(driver)
-    place = 0, prefix("10.66.1.1/32")
+    place = DEFAULT_TENANT, prefix("10.66.1.1/32")
     assert table[Mapping, place] == replace(state.mappings[place], version=1025)
     registration = table[Registration, 1]
     assert isinstance(registration, Registration)
@@ -214,21 +215,30 @@ def test_peers_listed_as_revoked_since_the_backup_are_restored_as_revoked() -> N
     (converter, table) = restored(driver, "a2", "a3", "a9")
     assert converter.revoked_names == {"a2", "a3"}
     assert table[Peer, 2] == replace(
-        state.peers[2], revoked=True, revision=state.peers[2].revision + 1
+        state.peers[PeerNumber(2)], revoked=True, revision=state.peers[PeerNumber(2)].revision + 1
     )
     assert (Mapping, (0, prefix("10.66.2.2/32"))) not in table
     assert (Registration, 2) not in table
     assert table[VersionFloor, (0, prefix("10.66.2.2/32"))] == VersionFloor(
-        0, prefix("10.66.2.2/32"), 1025
+        DEFAULT_TENANT, prefix("10.66.2.2/32"), 1025
     )
     number = 2 + REVOCATION_GAP
     row = table[Revocation, number]
     own = (prefix("10.66.2.0/24"),)
-    assert row == Revocation(number, 2, 0, own, key(77), state.peers[2].id, "a2", barred_key=key(2))
+    assert row == Revocation(
+        number,
+        PeerNumber(2),
+        DEFAULT_TENANT,
+        own,
+        key(77),
+        state.peers[PeerNumber(2)].id,
+        "a2",
+        barred_key=key(2),
+    )
     restored_cluster = table[Cluster, 0]
     assert isinstance(restored_cluster, Cluster)
     assert restored_cluster.last_revocation >= number
-    assert table[Peer, 3] == state.peers[3], "it was already revoked in the backup"
+    assert table[Peer, 3] == state.peers[PeerNumber(3)], "it was already revoked in the backup"
 
 
 def test_a_second_restore_raises_the_version_floor_again() -> None:

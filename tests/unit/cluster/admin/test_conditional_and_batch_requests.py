@@ -15,6 +15,7 @@ from support.builders import state_machine
 from support.builders.admin_cluster import Cluster, serving
 from support.builders.state_machine import revision
 from support.waiting import TIMEOUT_S, eventually
+from wgmap.identifiers import PeerNumber
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin.api.events import MAX_RECENT
 from wgmap_cluster.admin.api.revocations import MAX_REVOCATIONS
@@ -110,7 +111,7 @@ async def test_a_change_never_undoes_a_concurrent_change(
     body = {"allowed_endpoints": ["192.0.2.0/24"]}
     async with http.patch("/v1/peers/a1", json=body, headers={"If-Match": if_match}) as response:
         assert response.status == status
-    spec = cluster.machine.state.peers[1].spec
+    spec = cluster.machine.state.peers[PeerNumber(1)].spec
     assert (spec.limit, len(spec.allowed_endpoints)) == (5, endpoints)
 
 
@@ -123,7 +124,7 @@ async def test_a_patch_that_races_with_name_reuse_keeps_the_new_peers_key_and_pr
         peer = (await response.json())["peer"]
     assert (peer["prefixes"], peer["limit"]) == (["10.66.2.0/24"], 5)
     assert peer["control_key"] == str(PublicKey(state_machine.key(2)))
-    assert cluster.machine.state.peers[1].spec.limit == 0
+    assert cluster.machine.state.peers[PeerNumber(1)].spec.limit == 0
 
 
 async def test_a_tenants_etag_follows_its_values_and_a_stale_one_gets_412(

@@ -20,6 +20,7 @@ from support.builders.state_machine import ORIGIN
 from support.builders.tls_api import Opened, issue, opening
 from support.waiting import TIMEOUT_S, eventually
 from wgmap.addresses import Endpoint
+from wgmap.identifiers import DEFAULT_TENANT
 from wgmap_cluster.admin.api import openapi
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.http import connections
@@ -126,7 +127,7 @@ async def test_only_an_operator_may_send_any_number_of_tls_records(
     harness: Harness, role: str
 ) -> None:
     tokens = harness.opened.tokens
-    tokens["tenant"] = await issue(harness.opened.cluster, "tenant", Role.READ, 0)
+    tokens["tenant"] = await issue(harness.opened.cluster, "tenant", Role.READ, DEFAULT_TENANT)
     client = await harness.connect()
 
     async def status_after(records: int) -> int:
@@ -382,7 +383,7 @@ async def test_logging_of_errors_from_unauthenticated_clients_is_rate_limited(
 @pytest.mark.parametrize("role", ["anonymous", "tenant", "gateway"])
 async def test_only_an_operator_may_send_large_headers(harness: Harness, role: str) -> None:
     tokens = harness.opened.tokens
-    tokens["tenant"] = await issue(harness.opened.cluster, "tenant", Role.READ, 0)
+    tokens["tenant"] = await issue(harness.opened.cluster, "tenant", Role.READ, DEFAULT_TENANT)
     line = "\r\nPadding: " + "x" * 8000
     operator = await harness.connect()
     assert [await operator.get(tokens["read"] + line * count) for count in (0, 5)] == [200, 200]
@@ -397,7 +398,7 @@ async def test_only_an_operator_may_send_large_headers(harness: Harness, role: s
 async def test_a_body_does_not_count_against_the_header_size_limit(
     harness: Harness, is_chunked: bool | None
 ) -> None:
-    token = await issue(harness.opened.cluster, "tenant", Role.OPERATE, 0)
+    token = await issue(harness.opened.cluster, "tenant", Role.OPERATE, DEFAULT_TENANT)
     body = b"{}".ljust(60_000)
     status, _ = await harness.opened.ask(
         "POST", "/v1/invitations", token, data=body, chunked=is_chunked

@@ -3,6 +3,7 @@
 from support.builders.state_machine import Driver, enrol
 from support.fakes.cluster_log import ClusterLog
 from support.fakes.contacts import Responders
+from wgmap.identifiers import PeerNumber
 from wgmap_cluster.admin.api.contacts import Contacts
 from wgmap_cluster.admin.responders import Responders as Queries
 from wgmap_cluster.stream.messages import Contact
@@ -20,8 +21,11 @@ def server(*contacts: Contact) -> tuple[ClusterLog, Contacts, Responders]:
 
 
 async def test_contacts_are_merged_from_the_notifications_of_all_reachable_servers() -> None:
-    log, contacts, _ = server(Contact(1, 2, 5.0, "acknowledged"))
-    other = Responders(Contact(1, 2, 2.0, "pending"), Contact(3, 1, 9.0, "timed_out"))
+    log, contacts, _ = server(Contact(PeerNumber(1), PeerNumber(2), 5.0, "acknowledged"))
+    other = Responders(
+        Contact(PeerNumber(1), PeerNumber(2), 2.0, "pending"),
+        Contact(PeerNumber(3), PeerNumber(1), 9.0, "timed_out"),
+    )
     log.neighbours["ms2"] = other.contacts
     log.hear("ms2", 1)
     log.hear("ms3", 1)

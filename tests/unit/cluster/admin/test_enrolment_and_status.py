@@ -13,6 +13,7 @@ from support.fakes.cluster_log import ClusterLog
 from support.waiting import eventually
 from wgmap import __version__
 from wgmap.errors import ConfigError, ConflictError, NotFoundError, UnavailableError, WgmapError
+from wgmap.identifiers import DEFAULT_TENANT, PeerNumber
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin.api.peers import Enrolment
 from wgmap_cluster.admin.api.root import AdminApi
@@ -375,8 +376,12 @@ async def test_during_a_restore_mappings_are_unavailable_but_revocations_are_lis
         RestoreBegin(b"d" * 32, state_machine.prefix(str(state_machine.CONTROL)), ORIGIN)
     )
     own = state_machine.prefix("10.66.1.1/32")
-    mapping = Mapping(0, own, 1, state_machine.key(9), (state_machine.locator(),), 60, 1)
-    (data,) = pack([mapping, Revocation(1, 1, 0, (own,), b"", name="a1")], 1 << 20)
+    mapping = Mapping(
+        DEFAULT_TENANT, own, PeerNumber(1), state_machine.key(9), (state_machine.locator(),), 60, 1
+    )
+    (data,) = pack(
+        [mapping, Revocation(1, PeerNumber(1), DEFAULT_TENANT, (own,), b"", name="a1")], 1 << 20
+    )
     await cluster.apply(RestoreRows(b"d" * 32, 1, data))
     api = cluster.api
     address = ipaddress.ip_address("10.66.1.1")

@@ -15,6 +15,7 @@ from support.builders.admin_cluster import WGMAP, Cluster, found, serving, wgmap
 from support.builders.state_machine import ORIGIN, enrol, load_snapshot, new, register
 from support.waiting import TIMEOUT_S, eventually
 from wgmap.errors import GoneError, UnavailableError
+from wgmap.identifiers import DEFAULT_TENANT, PeerNumber, TenantId
 from wgmap_cluster.admin.feed import Feed
 from wgmap_cluster.admin.http.server import AdminServer
 from wgmap_cluster.state import events
@@ -22,7 +23,7 @@ from wgmap_cluster.state.commands import DeleteTenant, Enrol, Note, Origin, SetP
 from wgmap_cluster.state.rows import Presence
 from wgmap_cluster.state.state import State
 
-ACME = 7
+ACME = TenantId(7)
 CLUSTER_EVENTS = 12
 TENANT_EVENTS = 4
 
@@ -36,13 +37,13 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
         yield cluster
 
 
-async def note(cluster: Cluster, tenant: int | None, *subjects: object) -> None:
+async def note(cluster: Cluster, tenant: TenantId | None, *subjects: object) -> None:
     """Cause one event for each subject."""
     for subject in subjects:
         await cluster.apply(Note("noted", str(subject), "", ORIGIN, tenant))
 
 
-def end(cluster: Cluster, tenant: int | None = None) -> str:
+def end(cluster: Cluster, tenant: TenantId | None = None) -> str:
     return Feed(cluster.machine.state, tenant).end()
 
 
@@ -70,14 +71,16 @@ async def get(cluster: Cluster, path: str, position: str = "") -> AsyncIterator[
 
 @pytest.mark.parametrize(("number", "name"), [(None, None), (ACME, "acme")])
 async def test_another_server_resumes_a_stream_after_any_event_even_within_a_batch(
-    cluster: Cluster, number: int | None, name: str | None
+    cluster: Cluster, number: TenantId | None, name: str | None
 ) -> None:
     start = end(cluster, number)
     peers = tuple(new(f"a{peer}", peer, f"10.66.1.{peer}/32", tenant=ACME) for peer in (1, 2))
     await cluster.apply(Enrol(peers, ORIGIN))
-    await cluster.apply(SetPresence((Presence(1, True, 0), Presence(2, True, 0))))
+    await cluster.apply(
+        SetPresence((Presence(PeerNumber(1), True, 0), Presence(PeerNumber(2), True, 0)))
+    )
     for _ in range(2):  # A new leader repeats it.
-        await cluster.apply(SetPresence((Presence(2, False, 60),), wall_s=240))
+        await cluster.apply(SetPresence((Presence(PeerNumber(2), False, 60),), wall_s=240))
     seen = await after(cluster, start, name)
     summaries = [f"{event['event']} {event['subject']}" for event in seen]
     assert summaries == ["enrolled a1", "enrolled a2", "online a1", "online a2", "offline a2"]
@@ -108,7 +111,7 @@ async def test_other_tenants_affect_neither_a_tenants_event_ids_nor_their_retent
     start = end(cluster, ACME)
     quiet = await twin_of(cluster)
     for subject in range(TENANT_EVENTS - 1):
-        await note(cluster, 0, *range(2 * CLUSTER_EVENTS))
+        await note(cluster, DEFAULT_TENANT, *range(2 * CLUSTER_EVENTS))
         await note(cluster, ACME, subject)
         await note(quiet, ACME, subject)
     assert await after(cluster, start, "acme") == await after(quiet, start, "acme") != []
@@ -120,8 +123,8 @@ async def test_other_tenants_affect_neither_a_tenants_event_ids_nor_their_retent
 
 async def test_an_expired_foreign_or_malformed_event_id_gets_410_gone(cluster: Cluster) -> None:
     old = end(cluster)
-    await note(cluster, 0, *range(CLUSTER_EVENTS))
-    for position in (old, end(cluster, 0), "0-", "99-0", "9" * 5000, "nonsense"):
+    await note(cluster, DEFAULT_TENANT, *range(CLUSTER_EVENTS))
+    for position in (old, end(cluster, DEFAULT_TENANT), "0-", "99-0", "9" * 5000, "nonsense"):
         for follow in (0, 1):
             async with get(cluster, f"/v1/events?follow={follow}", position) as response:
                 assert response.status == 410
@@ -190,18 +193,22 @@ async def test_the_state_retains_exactly_the_events_of_the_cluster_and_tenant_fe
         tenant = random.choice([7, 8, 9])
         match random.randrange(4):
             case 0:
-                await cluster.apply(DeleteTenant(tenant, ORIGIN))
+                await cluster.apply(DeleteTenant(TenantId(tenant), ORIGIN))
             case 1:
                 await cluster.set_tenant(tenant)
             case _:
-                await note(cluster, random.choice([None, tenant]), *range(random.randrange(15)))
+                await note(
+                    cluster, random.choice([None, TenantId(tenant)]), *range(random.randrange(15))
+                )
         copy = State()
         for row in random.sample(list(state.events.values()), len(state.events)):
             copy.put(row)
-        feeds = {owner: Feed(state, owner).last(99) for owner in (None, 7, 8, 9)}
+        feeds = {owner: Feed(state, owner).last(99) for owner in (None, *map(TenantId, (7, 8, 9)))}
         assert feeds == {owner: Feed(copy, owner).last(99) for owner in feeds}
         assert set(state.events.values()) == set().union(*feeds.values())
-        assert len(feeds[tenant]) <= (TENANT_EVENTS if state.tenant(tenant) else 0)
+        assert len(feeds[TenantId(tenant)]) <= (
+            TENANT_EVENTS if state.tenant(TenantId(tenant)) else 0
+        )
 
 
 @pytest.mark.slow
@@ -218,7 +225,7 @@ async def test_events_follow_prints_each_event_once_across_server_restarts(tmp_p
         await eventually(lambda: cluster.api.events.open_streams.total() == 1)
         for subject in ("first", "second"):
             await server.stop()
-            await note(cluster, 0, subject)
+            await note(cluster, DEFAULT_TENANT, subject)
             server = AdminServer((await twin_of(cluster)).api, cluster.socket)
             await server.start()
             line = await asyncio.wait_for(process.stdout.readline(), TIMEOUT_S)

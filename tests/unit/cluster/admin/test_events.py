@@ -15,6 +15,7 @@ from support.builders.admin_cluster import STALENESS_S, Cluster, config, found, 
 from support.builders.state_machine import load_snapshot, set_peer
 from support.waiting import TIMEOUT_S, eventually
 from wgmap.errors import GoneError, UnavailableError
+from wgmap.identifiers import DEFAULT_TENANT, PeerNumber
 from wgmap_cluster.admin import recent
 from wgmap_cluster.admin.api.events import MAX_PER_CALLER
 from wgmap_cluster.admin.api.root import AdminApi
@@ -44,12 +45,12 @@ async def test_registration_withdrawal_and_expiry_cause_events_but_renewals_do_n
 ) -> None:
     await cluster.apply(state_machine.register(1, 1, "10.66.1.1/32", ttl=1))
     await cluster.apply(state_machine.register(1, 1, "10.66.1.1/32", ttl=1))
-    await cluster.apply(Renew((1,)))
+    await cluster.apply(Renew((PeerNumber(1),)))
     await cluster.apply(state_machine.register(1, 2, "10.66.1.1/32", ttl=0))
     await cluster.apply(Expire(9.0))
-    await cluster.apply(Renew((1,)))
+    await cluster.apply(Renew((PeerNumber(1),)))
     await cluster.apply(state_machine.register(1, 3, "10.66.1.1/32", ttl=1))
-    await cluster.apply(Expire(999.0, (1,)))
+    await cluster.apply(Expire(999.0, (PeerNumber(1),)))
     await cluster.apply(set_peer(cluster.machine, "a1", new_name="b1"))
     assert [each for each in events_of(cluster) if "leader" not in each[0]][2:-1] == [
         ("registered", "a1", "10.66.1.1/32"),
@@ -63,7 +64,7 @@ async def test_a_registration_has_the_time_of_its_proposal(cluster: Cluster) -> 
     proposer = Proposer("ms1", cluster.log)
     before = proposer.origin().wall
     await proposer.propose(state_machine.register(1, 1, "10.66.1.1/32"))
-    event = cluster.api.events.recent(0)[-1]
+    event = cluster.api.events.recent(DEFAULT_TENANT)[-1]
     assert event["event"] == "registered"
     assert event["time"] >= before
 

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from support.builders.groups import add, device, group
 from support.builders.state_machine import ORIGIN, enrol, key, set_tenant
 from support.builders.tls_api import Opened, issue, opening
+from wgmap.identifiers import DEFAULT_TENANT, TenantId
 from wgmap_cluster.admin import tokens
 from wgmap_cluster.admin.api.executor import Executor
 from wgmap_cluster.admin.api.fields import format_key
@@ -29,7 +30,7 @@ from wgmap_cluster.state.commands import (
 )
 from wgmap_cluster.state.rows import Role
 
-TENANT = 1
+TENANT = TenantId(1)
 
 
 @pytest.fixture
@@ -73,7 +74,7 @@ async def test_a_lagging_server_catches_up_before_it_validates_a_command(
     await cluster.apply(enrol("a", 1))
 
     async def catch_up(_deadline_s: float) -> int:
-        commit_elsewhere(opened, DeletePeer("a", 0, ORIGIN))
+        commit_elsewhere(opened, DeletePeer("a", DEFAULT_TENANT, ORIGIN))
         return cluster.log.index
 
     monkeypatch.setattr(cluster.log, "read_barrier", catch_up)

@@ -26,6 +26,7 @@ from support.builders.state_machine import (
 )
 from support.fakes.cluster_log import ClusterLog
 from wgmap.addresses import prefix_from_bytes
+from wgmap.identifiers import DEFAULT_TENANT, TenantId
 from wgmap_cluster.admin import fleet, metrics
 from wgmap_cluster.admin.api.caller import Caller
 from wgmap_cluster.admin.api.executor import Executor
@@ -96,12 +97,12 @@ class World:
         if action == "enrol":
             number = state.cluster.last_peer + 1  # It is also that of its key and its address.
             spec = PeerSpec((prefix(f"10.66.0.{number}/32"),), tags=tags)
-            self.driver.apply(Enrol((NewPeer(name, tenant, spec, key(number)),), ORIGIN))
+            self.driver.apply(Enrol((NewPeer(name, TenantId(tenant), spec, key(number)),), ORIGIN))
         elif action == "wait":
             self.time += 4 * choice
             self.driver.done(Expire(self.time, tuple(state.peers)))
         elif action == "pool":
-            self.driver.done(SetTenant(tenant, ORIGIN, pool=(prefix(POOLS[choice % 2]),)))
+            self.driver.done(SetTenant(TenantId(tenant), ORIGIN, pool=(prefix(POOLS[choice % 2]),)))
         elif action == "snapshot":
             load_snapshot(self.machine, self.machine.snapshot())
         elif action == "step":
@@ -114,7 +115,9 @@ class World:
         spec = replace(peer.spec, tags=tags)
         registration = register(peer.number, 1, f"10.66.0.{peer.number}/32", ttl=1)
         commands: dict[str, Command] = {
-            "change": SetPeer(peer.number, name, peer.control_key, spec, ORIGIN, move_to=tenant),
+            "change": SetPeer(
+                peer.number, name, peer.control_key, spec, ORIGIN, move_to=TenantId(tenant)
+            ),
             "register": replace(registration, tenant=peer.tenant),
             "suspend": SetSuspended(peer.name, peer.tenant, True, ORIGIN),
             "resume": SetSuspended(peer.name, peer.tenant, False, ORIGIN),
@@ -172,10 +175,10 @@ class World:
                 after = page.after
             assert listed == expected, query
         for tenant in TENANTS:
-            pool = prefix_from_bytes(state.tenants[tenant].pool[0])
+            pool = prefix_from_bytes(state.tenants[TenantId(tenant)].pool[0])
             own = (peer for peer in peers if peer.tenant == tenant and not peer.revoked)
             used = sum(pool.overlaps(prefix_from_bytes(peer.spec.prefixes[0])) for peer in own)
-            assert self.fleet.pool_usage(tenant) == (tenant, 14, max(0, 14 - used))
+            assert self.fleet.pool_usage(TenantId(tenant)) == (tenant, 14, max(0, 14 - used))
 
 
 @pytest.mark.slow
@@ -209,7 +212,9 @@ def test_peer_names_are_sorted_in_natural_numeric_order(names: list[str]) -> Non
     def padded(name: str) -> str:
         return re.sub("[0-9]+", lambda digits: digits[0].zfill(12), name)
 
-    assert sorted(names, key=lambda name: natural_order(name, 0)) == sorted(names, key=padded)
+    assert sorted(names, key=lambda name: natural_order(name, DEFAULT_TENANT)) == sorted(
+        names, key=padded
+    )
 
 
 async def test_a_peer_moved_to_another_tenant_during_a_search_is_not_shown(
@@ -221,7 +226,7 @@ async def test_a_peer_moved_to_another_tenant_during_a_search_is_not_shown(
     for name in ("cpe-1", "cpe-7"):
         world.take(("enrol", 0, name, 2, ()))
     search = asyncio.create_task(
-        world.peers.list_peers(search="cpe", limit=1, caller=Caller(Role.READ, 2))
+        world.peers.list_peers(search="cpe", limit=1, caller=Caller(Role.READ, TenantId(2)))
     )
     await asyncio.sleep(0)  # It has found the first peer.
     world.take(("change", 0, "web", 10, ()))
@@ -232,7 +237,7 @@ async def test_a_peer_moved_to_another_tenant_during_a_search_is_not_shown(
 
 async def test_status_and_metrics_warn_before_an_address_pool_is_exhausted(tmp_path: Path) -> None:
     cluster = await found(tmp_path / "unused.sock")
-    await cluster.apply(SetTenant(7, ORIGIN, pool=(prefix("10.66.0.0/29"),), name="acme"))
+    await cluster.apply(SetTenant(TenantId(7), ORIGIN, pool=(prefix("10.66.0.0/29"),), name="acme"))
     seen = []
     for number in range(1, 7):
         await cluster.apply(enrol(f"a{number}", number, f"10.66.0.{number}/32", tenant=7))

@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from support.builders.state_machine import ORIGIN, Driver, enrol, key
+from wgmap.identifiers import DEFAULT_TENANT
 from wgmap.wg import userspace
 from wgmap_cluster.admin.health import (
     ClusterFacts,
@@ -164,7 +165,7 @@ def test_status_warns_before_invitation_keys_or_wireguard_go_peers_run_out(
     driver.done(enrol("a1", 1))
     assert not list(capacity_problems(facts, driver.machine.state))
     keys = tuple(map(key, range(10, 14)))
-    driver.done(Invite("i1", "{host}", 0, PeerSpec(), keys, 3600.0, 4, False, ORIGIN))
+    driver.done(Invite("i1", "{host}", DEFAULT_TENANT, PeerSpec(), keys, 3600.0, 4, False, ORIGIN))
     invited, tunnels = capacity_problems(facts, driver.machine.state)
     assert "4 of 5 tunnels" in invited.what
     assert "5 keys, and wireguard-go on ms5" in tunnels.what

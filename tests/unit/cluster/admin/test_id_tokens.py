@@ -29,6 +29,7 @@ from support.processes.supervisor import Server
 from support.waiting import eventually
 from wgmap.cli.api_client import Client, url_targets
 from wgmap.errors import WgmapError
+from wgmap.identifiers import TenantId
 from wgmap_cluster.admin.http import auth
 from wgmap_cluster.admin.oidc import discovery, id_tokens, provider
 from wgmap_cluster.config import OidcRole
@@ -37,7 +38,7 @@ from wgmap_cluster.state.commands import DeleteTenant, PersonId, RefusedError, S
 from wgmap_cluster.state.rules import decide
 from wgmap_cluster.supervisor.supervisor import reload
 
-ACME = 7
+ACME = TenantId(7)
 KEYS = {name: ec.generate_private_key(ec.SECP256R1()) for name in ("first", "second")}
 NEVER = 1e-6  # a rate at which no bucket refills during a test
 

@@ -12,6 +12,7 @@ import pytest
 
 from support.builders import state_machine
 from support.builders.admin_cluster import Cluster, serving
+from wgmap.identifiers import DEFAULT_TENANT, PackedPrefix, PeerNumber, TenantId
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin.api import audit
 from wgmap_cluster.admin.api.paging import Page
@@ -145,8 +146,28 @@ async def test_a_scan_of_a_large_table_yields_to_other_tasks(cluster: Cluster) -
     state = cluster.machine.state
     for number in range(MANY):
         address = number.to_bytes(4)
-        state.put(Peer(100 + number, f"x{number}", b"", address, 0, PeerSpec(), revoked=True))
-        state.put(Mapping(0, bytes((32,)) + address, 100, b"", (), 60, 1))
+        state.put(
+            Peer(
+                PeerNumber(100 + number),
+                f"x{number}",
+                b"",
+                address,
+                DEFAULT_TENANT,
+                PeerSpec(),
+                revoked=True,
+            )
+        )
+        state.put(
+            Mapping(
+                DEFAULT_TENANT,
+                PackedPrefix(bytes((32,)) + address),
+                PeerNumber(100),
+                b"",
+                (),
+                60,
+                1,
+            )
+        )
     cluster.machine.changes.restart(cluster.machine.index + 1)  # These rows bypassed the log.
     await cluster.api.fleet.settle()
     ticks = 0
@@ -233,7 +254,7 @@ async def test_tenants_are_ordered_and_paged(cluster: Cluster) -> None:
         await cluster.set_tenant(number, name=f"shop-{number}")
     await cluster.apply(state_machine.enrol("till", 50, "10.66.50.1/32", tenant=11))
     state = cluster.machine.state
-    state.put(Presence(state.names[11]["till"], online=False, seen_s=1))
+    state.put(Presence(state.names[TenantId(11)]["till"], online=False, seen_s=1))
     path = "/v1/tenants?search=shop&limit=2"
     assert await pages(cluster, path, "name") == [["shop-9", "shop-10"], ["shop-11"]]
     for order in ("peers", "offline", "offline_peers", "pool_free"):

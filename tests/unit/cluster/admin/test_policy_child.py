@@ -13,6 +13,7 @@ import pytest
 from support.builders.state_machine import enrol, set_tenant
 from support.builders.tls_api import issue, opening
 from wgmap.errors import ConfigError
+from wgmap.identifiers import TenantId
 from wgmap_cluster.admin import policy_child, policy_jobs
 from wgmap_cluster.admin.policy_child import TENANT_ALLOWANCE, PolicyChildren, run_child
 from wgmap_cluster.admin.policy_diff import Losses
@@ -64,7 +65,10 @@ async def test_tenant_jobs_are_fair_queued_and_charged_if_killed_and_operators_s
     monkeypatch.setattr(policy_child, "run_child", run)
     meter = Mock(debt_s=lambda _: 0.0)
     children = PolicyChildren(meter)
-    jobs = (children.run(tenant, Parse(str(tenant), TENANT_LIMITS), bytes) for tenant in (1, 1, 2))
+    jobs = (
+        children.run(TenantId(tenant), Parse(str(tenant), TENANT_LIMITS), bytes)
+        for tenant in (1, 1, 2)
+    )
     tenants = asyncio.gather(*jobs, return_exceptions=True)
     for _ in range(3):
         await children.run(None, Parse("", TENANT_LIMITS), bytes)
@@ -91,7 +95,7 @@ async def test_a_tenant_is_charged_the_cpu_time_of_its_child_processes_on_each_r
         await opened.cluster.apply(set_tenant(7))
         await opened.cluster.apply(enrol("a1", 1, "10.66.0.1/32", tenant=7))
         await opened.cluster.apply(enrol("a2", 2, "10.66.0.2/32", tenant=7))
-        token = await issue(opened.cluster, "hostile", Role.OPERATE, 7)
+        token = await issue(opened.cluster, "hostile", Role.OPERATE, TenantId(7))
         await opened.ask("PUT", "/v1/policy", token, json=policy)
         charge = Mock()
         monkeypatch.setattr(opened.cluster.api.meter, "charge", charge)

@@ -11,6 +11,7 @@ from support.builders.state_machine import ORIGIN, enrol
 from support.builders.tls_api import Opened, opening
 from support.fakes.log import MemoryLog
 from wgmap.errors import UnavailableError
+from wgmap.identifiers import TenantId
 from wgmap_cluster.admin import tokens
 from wgmap_cluster.admin.api.barrier import ReadBarrier
 from wgmap_cluster.admin.api.route import DIAGNOSTIC_PATHS
@@ -46,7 +47,7 @@ def lag_behind(opened: Opened, monkeypatch: pytest.MonkeyPatch, command: Command
 async def test_a_token_finds_a_tenant_that_another_server_has_just_made(
     opened: Opened, monkeypatch: pytest.MonkeyPatch, method: str, path: str
 ) -> None:
-    lag_behind(opened, monkeypatch, SetTenant(7, ORIGIN, (), name="acme"))
+    lag_behind(opened, monkeypatch, SetTenant(TenantId(7), ORIGIN, (), name="acme"))
     async with (
         opened.session(opened.tokens["admin"]) as session,
         session.request(method, f"/v1/{path}") as response,

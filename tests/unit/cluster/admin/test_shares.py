@@ -11,6 +11,7 @@ import pytest
 
 from support.builders.state_machine import Driver, enrol, key, set_tenant
 from support.builders.tls_api import Opened, issue, opening
+from wgmap.identifiers import TenantId
 from wgmap.limits import token_bucket
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin import fleet, metering
@@ -24,8 +25,8 @@ from wgmap_cluster.runtime import rate_limit
 from wgmap_cluster.state.rows import Role
 from wgmap_cluster.stream import log_share
 
-HOSTILE = 1
-VICTIM = 2
+HOSTILE = TenantId(1)
+VICTIM = TenantId(2)
 REQUESTS = 5  # the burst of a tenant in these tests
 
 
@@ -42,7 +43,7 @@ async def opened(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
     async with opening(tmp_path) as made:
         for name, tenant in (("first", HOSTILE), ("second", HOSTILE), ("victim", VICTIM)):
             await made.cluster.apply(set_tenant(tenant))
-            made.tokens[name] = await issue(made.cluster, name, Role.OPERATE, tenant)
+            made.tokens[name] = await issue(made.cluster, name, Role.OPERATE, TenantId(tenant))
         yield made
 
 
@@ -163,10 +164,12 @@ async def test_queries_to_the_responders_are_rate_limited_per_tenant(
         for tenant in (HOSTILE, VICTIM):
             await opened.cluster.apply(set_tenant(tenant))
             await add_device(opened, tenant)
-            tokens[tenant] = await issue(opened.cluster, f"t{tenant}", Role.OPERATE, tenant)
+            tokens[tenant] = await issue(
+                opened.cluster, f"t{tenant}", Role.OPERATE, TenantId(tenant)
+            )
 
         async def status(tenant: int) -> int:
-            return (await opened.ask("GET", "/v1/usage/devices", tokens[tenant]))[0]
+            return (await opened.ask("GET", "/v1/usage/devices", tokens[TenantId(tenant)]))[0]
 
         assert {await status(HOSTILE) for _ in range(8)} == {200, 429}
         assert await status(VICTIM) == 200
@@ -178,7 +181,7 @@ async def test_queries_to_the_responders_are_rate_limited_per_tenant(
 
 
 async def add_device(opened: Opened, tenant: int) -> None:
-    name = opened.cluster.machine.state.tenant_label(tenant)
+    name = opened.cluster.machine.state.tenant_label(TenantId(tenant))
     group = {"name": "g", "prefixes": ["10.66.9.0/24"], "address": "192.0.2.9"}
     for path, body in (
         ("/v1/groups", {**group, "gateway_key": str(PublicKey(key(10 + tenant)))}),

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from support.builders.admin_cluster import serving, wgmap
 from support.builders.state_machine import enrol, key, register, set_peer
 from support.builders.tls_api import Opened, opening
+from wgmap.identifiers import DEFAULT_TENANT, PeerNumber
 from wgmap.protocol import trust
 from wgmap_cluster.peer_config.agent_config import assignment
 
@@ -93,7 +94,7 @@ async def test_only_changes_to_certified_fields_need_a_new_certificate(api: Open
     ]
     assert {(await ask(api, *change))[0] for change in changes} == {200}
     state = api.cluster.machine.state
-    assert assignment(state.peers[1], state).certificate == b"new"
+    assert assignment(state.peers[PeerNumber(1)], state).certificate == b"new"
     for invalid in ("", "?", 7, b64encode(LARGEST + b"x").decode()):
         assert (await ask(api, "PATCH peers/b", {"certificate": invalid}))[0] == 400
 
@@ -127,5 +128,8 @@ async def test_a_restored_tenant_has_its_certificates_and_proofs(
         restored = await wgmap(new, "restore", file)
         assert not restored.code, restored
         state = new.machine.state
-        assert (state.peers[1].spec.certificate, state.proof(1)) == (LARGEST, PROOF)
-        assert state.unsigned_count(0) == 1
+        assert (state.peers[PeerNumber(1)].spec.certificate, state.proof(PeerNumber(1))) == (
+            LARGEST,
+            PROOF,
+        )
+        assert state.unsigned_count(DEFAULT_TENANT) == 1

@@ -12,6 +12,7 @@ from msgspec.structs import force_setattr
 
 from support.builders import state_machine
 from support.builders.admin_cluster import Cluster, serving
+from wgmap.identifiers import DEFAULT_TENANT
 from wgmap_cluster.peer_config import agent_config
 from wgmap_cluster.state import peer_spec
 from wgmap_cluster.state.commands import Join, Reason
@@ -142,7 +143,9 @@ async def test_a_host_gets_its_invitations_tags_but_its_config_omits_them(cluste
     _, view = await request(cluster, "GET", "/v1/peers/host")
     assert (view["tags"], view["limit"], len(view["prefixes"])) == (["laptop"], 4, 2)
     state = cluster.machine.state
-    assert "laptop" not in agent_config.render(state.peers[state.names[0]["host"]], state)
+    assert "laptop" not in agent_config.render(
+        state.peers[state.names[DEFAULT_TENANT]["host"]], state
+    )
 
     replacement = {"name": "host", "replace": True}
     with_tags = {**replacement, "tags": ["other"]}

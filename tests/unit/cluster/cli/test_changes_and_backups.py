@@ -15,6 +15,7 @@ from support.builders import state_machine
 from support.builders.admin_cluster import WGMAP, Cluster, Ended, json_of, serving, wgmap
 from support.builders.state_machine import revision
 from support.waiting import TIMEOUT_S
+from wgmap.identifiers import PeerNumber, TenantId
 from wgmap.wg import keyfile
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_cluster.admin import backup, tokens
@@ -100,7 +101,7 @@ async def test_an_invalid_peer_set_is_rejected_and_leaves_the_peer_unchanged(
     cluster: Cluster, arguments: tuple[str, ...], code: int, text: str
 ) -> None:
     check_refused(await wgmap(cluster, "peer", "set", *arguments), code, text)
-    assert cluster.machine.state.peers[1].revision == revision(1)
+    assert cluster.machine.state.peers[PeerNumber(1)].revision == revision(1)
 
 
 # --------------------------------------------------------------------------------- peer import
@@ -238,7 +239,7 @@ async def test_audit_filters_by_time_and_by_tenant(cluster: Cluster) -> None:
     await cluster.set_tenant(7)
     for row in list(cluster.machine.state.audit.values()):  # Their fixed date may be recent.
         cluster.machine.state.put(replace(row, wall="2000-01-01T00:00:00+00:00"))
-    for hours, tenant in ((100, None), (13, 7), (0, None)):
+    for hours, tenant in ((100, None), (13, TenantId(7)), (0, None)):
         wall = (now - timedelta(hours=hours)).isoformat(timespec="seconds")
         await cluster.apply(Note("note", f"{hours} h", "", Origin("ms1", "root", wall), tenant))
     for options, subjects in (
@@ -374,10 +375,12 @@ async def test_a_backup_is_restored_only_into_an_empty_cluster(
         assert (view["peers"], view["mappings"], view["servers_missing"]) == (1, 2, [])
         state = other.machine.state
         old = cluster.machine.state
-        assert state.peers[1] == replace(
-            old.peers[1], spec=replace(old.peers[1].spec, limit=0), revision=revision(1)
+        assert state.peers[PeerNumber(1)] == replace(
+            old.peers[PeerNumber(1)],
+            spec=replace(old.peers[PeerNumber(1)].spec, limit=0),
+            revision=revision(1),
         )
-        assert state.registrations[1].nonce == 1
+        assert state.registrations[PeerNumber(1)].nonce == 1
         assert {row.version for row in state.mappings.values()} == {1025}
         actions = [row.action for row in state.audit.values()]
         assert actions == ["bootstrap", "enrol", "backup", "restore"]
@@ -426,7 +429,7 @@ async def test_restore_revokes_the_peers_listed_in_the_revoke_file(
     async with serving(tmp_path / "new.sock") as other:
         view = await json_of(other, "restore", str(file), "--revoke", str(names))
         assert (view["revoked"], view["not_in_backup"]) == (["a1"], ["a9"])
-        assert other.machine.state.peers[1].revoked
+        assert other.machine.state.peers[PeerNumber(1)].revoked
         assert not other.machine.state.mappings
         status = await json_of(other, "status")
         assert (status["revoked"], status["restoring"]) == (1, False)

@@ -20,6 +20,7 @@ from support.builders.state_machine import revision
 from support.processes.terminal import terminal
 from wgmap.cli.api_client import Client
 from wgmap.errors import ConfigError, UnavailableError
+from wgmap.identifiers import DEFAULT_TENANT, PeerNumber
 from wgmap.protocol.devices import DEVICE_PORT
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_cluster.admin import device_config, metrics
@@ -169,7 +170,7 @@ async def test_status_reports_a_group_without_an_active_member_as_a_problem(
     assert await problems() == unheld
     await hold(cluster)
     assert await problems() == []
-    await cluster.apply(Expire(1e6, (2,)))
+    await cluster.apply(Expire(1e6, (PeerNumber(2),)))
     assert await problems() == unheld
     await run(cluster, "peer suspend access")
     assert await problems() == []
@@ -179,7 +180,7 @@ async def test_status_reports_a_group_without_an_active_member_as_a_problem(
 
 async def test_a_group_has_no_active_member_while_its_holder_is_offline(cluster: Cluster) -> None:
     async def readings(*, is_online: bool) -> tuple[int, str | None, float]:
-        await cluster.apply(SetPresence((Presence(2, is_online, 1),)))
+        await cluster.apply(SetPresence((Presence(PeerNumber(2), is_online, 1),)))
         holder = (await json_of(cluster, "group show access"))["holder"]
         await cluster.api.fleet.settle()
         unheld = metrics._unheld_groups(cluster.machine.state, cluster.api.fleet)
@@ -278,7 +279,9 @@ async def test_a_devices_config_reflects_changed_group_and_tenant_settings(
     assert "AllowedIPs = 0.0.0.0/0, ::/0" in lines
     assert "Endpoint = [2001:db8::1]:443" in lines
     assert "DNS = 10.66.128.1, corp.example" in lines
-    assert not cluster.machine.state.peers[3].spec.is_exit, "rules would take it for an exit node"
+    assert not cluster.machine.state.peers[PeerNumber(3)].spec.is_exit, (
+        "rules would take it for an exit node"
+    )
     await run(cluster, "group set access --no-exit")
     await run(cluster, "peer set phone1 --tag gold")
     await run(cluster, "peer set phone1 --no-exit")
@@ -496,7 +499,7 @@ async def test_trace_of_a_device_address_names_the_device_and_its_gateway(cluste
         False,
         "no device of access has 10.66.128.3",
     )
-    number = cluster.machine.state.names[0]["phone1"]
+    number = cluster.machine.state.names[DEFAULT_TENANT]["phone1"]
     await cluster.apply(SetPresence((Presence(number, True, 0),)))
     assert (await trace("phone1"))["enrolled"] == (True, "phone1, online")
     await cluster.apply(SetPresence((Presence(number, False, 60),)))

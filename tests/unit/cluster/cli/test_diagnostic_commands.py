@@ -16,6 +16,7 @@ from support.builders import state_machine
 from support.builders.admin_cluster import Cluster, json_of, serving, wgmap
 from wgmap.cli import firewall_check
 from wgmap.config import load
+from wgmap.identifiers import DEFAULT_TENANT, TenantId
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin.health import MIN_FREE_BYTES
 from wgmap_cluster.cli import doctor_checks
@@ -217,12 +218,21 @@ async def test_a_cloned_host_causes_a_warning_that_other_tenants_do_not_see(
 ) -> None:
     assert "cloned" not in (await wgmap(cluster, "status")).out
     await cluster.apply(
-        Note("cloned", "a2", "two hosts have its keys: 192.0.2.12", state_machine.ORIGIN, 0)
+        Note(
+            "cloned",
+            "a2",
+            "two hosts have its keys: 192.0.2.12",
+            state_machine.ORIGIN,
+            DEFAULT_TENANT,
+        )
     )
     ended = await wgmap(cluster, "status", "--check")
     assert ended.code == 0
     assert "warning: a2 is cloned; two hosts have its keys: 192.0.2.12" in ended.out
-    assert [len(cluster.api.fleet_summary.summarize(n)["warnings"]) for n in (0, 7)] == [1, 0]
+    assert [len(cluster.api.fleet_summary.summarize(TenantId(n))["warnings"]) for n in (0, 7)] == [
+        1,
+        0,
+    ]
 
 
 async def test_doctor_reports_faults_in_a_servers_config_state_and_interfaces(

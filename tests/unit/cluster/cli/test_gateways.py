@@ -16,6 +16,7 @@ from support.builders import state_machine
 from support.builders.admin_cluster import Ended, serving, wgmap
 from support.builders.tls_api import Opened, opening
 from wgmap.errors import ConfigError, ExitCode
+from wgmap.identifiers import TenantId
 from wgmap.protocol import trust
 from wgmap.protocol.shared_gateways import (
     SEATS,
@@ -105,8 +106,10 @@ class Isp:
 
     async def hold(self, tenant: int) -> None:
         """Register a tenant's agent in seat 1, so that it becomes its group's active member."""
-        group, member, _ = self.state.managed_peers(tenant)
-        register = state_machine.register(1, 1, text(member.spec.prefixes[0]), tenant=tenant)
+        group, member, _ = self.state.managed_peers(TenantId(tenant))
+        register = state_machine.register(
+            1, 1, text(member.spec.prefixes[0]), tenant=TenantId(tenant)
+        )
         await self.opened.cluster.apply(replace(register, control_address=member.control_address))
         await self.opened.cluster.apply(Hold(group.number, member.number, 0))
         assert self.state.holder(group) == member
@@ -172,7 +175,7 @@ async def test_the_gateway_exit_option_enables_and_disables_a_tenants_internet_b
     for option, has_exit in (("--gateway-exit", True), ("--no-gateway-exit", False)):
         await isp.run(f"tenant set acme {option}")
         assert (await isp.listed())["acme"].has_exit is has_exit
-        assert list(map(isp.state.is_exit, isp.state.managed_peers(1))) == [has_exit] * 3
+        assert list(map(isp.state.is_exit, isp.state.managed_peers(TenantId(1)))) == [has_exit] * 3
 
 
 async def test_tenants_are_spread_over_shared_gateways_until_these_are_full(isp: Isp) -> None:
@@ -468,7 +471,7 @@ async def test_faults_of_a_gateways_only_tenant_are_just_warnings_in_status_chec
     await isp.add_signed_customer()
     await expect_only_a_warning()  # Its agents have not started yet.
     await isp.hold(1)
-    _, member, _ = isp.state.managed_peers(1)
+    _, member, _ = isp.state.managed_peers(TenantId(1))
     for is_online in (True, False):
         await isp.opened.cluster.apply(SetPresence((Presence(member.number, is_online, 1),)))
     await expect_only_a_warning()
@@ -496,7 +499,9 @@ async def test_the_largest_status_report_of_a_full_gateway_fits_into_the_raft_lo
     await isp.run(f"gateway set edge --max-tenants {SLOTS}")
     for number in range(1, SLOTS + 1):
         await cluster.set_tenant(number)
-        await cluster.api.gateways.place(number, isp.state.gateways["edge"], state_machine.ORIGIN)
+        await cluster.api.gateways.place(
+            TenantId(number), isp.state.gateways["edge"], state_machine.ORIGIN
+        )
     problems = {name: name * 100 for name in await isp.listed()}
     assert (await isp.report(1, **problems))[0] == 200
     assert [labels["reason"] for labels in isp.series("tenant_not_served")] == ["failed"] * SLOTS

@@ -17,6 +17,7 @@ from support.builders.admin_cluster import Ended, json_of, wgmap
 from support.builders.tls_api import Opened, opening
 from support.ports import free_port
 from support.waiting import eventually
+from wgmap.identifiers import PeerNumber
 from wgmap_cluster.admin.http import routing
 from wgmap_cluster.cli.trust.registrar import MAX_PATCH_ATTEMPTS
 
@@ -169,7 +170,7 @@ async def test_a_repetition_does_not_undo_a_change_that_followed_its_first_copy(
     assert ended.code == 1
     assert "may have been done" in ended.err
     assert "changed meanwhile" in ended.err
-    assert proxy.opened.cluster.machine.state.peers[1].spec.tags == ()
+    assert proxy.opened.cluster.machine.state.peers[PeerNumber(1)].spec.tags == ()
 
 
 async def test_an_interrupted_deletion_of_a_tenant_is_repeated_with_the_same_etag(
@@ -207,7 +208,7 @@ async def test_a_change_is_dropped_if_its_connection_closes_during_the_read_barr
     goes_on.set()
     await asyncio.wait(handlers)
     writer.close()
-    assert cluster.machine.state.peers[1].suspended == is_closed
+    assert cluster.machine.state.peers[PeerNumber(1)].suspended == is_closed
 
 
 async def add_phone(proxy: Proxy) -> None:
@@ -255,7 +256,7 @@ async def test_new_descriptions_never_block_a_withdrawal_and_other_changes_are_r
 ) -> None:
     await add_phone(proxy)
     await proxy.run("peer set a1 --add-tag admin --exit", "group set edge --exit")
-    revision = proxy.opened.cluster.machine.state.peers[1].revision
+    revision = proxy.opened.cluster.machine.state.peers[PeerNumber(1)].revision
     proxy.rivals = descriptions(rivals)
     ended = await proxy.fail_over(command.format(revision=revision), has_second_server=False)
     assert ended.code == code, ended.err
@@ -268,7 +269,7 @@ async def test_a_change_of_tags_is_not_retried_if_the_previewed_tags_have_change
     proxy.rivals = iter([{"add_tags": ["db"]}])
     ended = await proxy.fail_over("peer set a1 --tag web", has_second_server=False)
     assert "changed meanwhile: tags" in ended.err
-    assert proxy.opened.cluster.machine.state.peers[1].spec.tags == ("db",)
+    assert proxy.opened.cluster.machine.state.peers[PeerNumber(1)].spec.tags == ("db",)
 
 
 @pytest.mark.parametrize("has_revision", [True, False], ids=["current", "release-0.3"])

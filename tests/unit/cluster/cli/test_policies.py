@@ -12,6 +12,7 @@ from support.builders import state_machine
 from support.builders.admin_cluster import Cluster, Ended, serving, wgmap
 from support.builders.policies import rule
 from wgmap.errors import ConfigError
+from wgmap.identifiers import PeerNumber
 from wgmap_cluster.admin.policy_child import PolicyChildren
 
 DATABASE = rule("database", "web", "db", "tcp/5432", "icmp")
@@ -112,12 +113,12 @@ async def test_a_tag_change_lists_the_peer_pairs_that_lose_access_and_prompts(
     with patch("sys.stdin", io.StringIO("n\n")) as stdin, patch.object(stdin, "isatty"):
         harmless = await wgmap(cluster, "peer", "set", "web1", "--add-tag", "vip")
         declined = await wgmap(cluster, "peer", "set", "web1", "--tag", "vip")
-        assert "web" in cluster.machine.state.peers[1].spec.tags
+        assert "web" in cluster.machine.state.peers[PeerNumber(1)].spec.tags
         forced = await wgmap(cluster, "peer", "set", "web1", "--remove-tag", "web", "--yes")
     assert (harmless.code, harmless.err) == (0, "")
     assert declined.err.splitlines()[:2] == ["--tag removes web; --add-tag keeps other tags", CUT]
     assert forced.err.splitlines() == [CUT]
-    assert cluster.machine.state.peers[1].spec.tags == ("vip",)
+    assert cluster.machine.state.peers[PeerNumber(1)].spec.tags == ("vip",)
 
 
 async def test_the_tags_of_a_group_count_for_its_members(cluster: Cluster) -> None:
@@ -137,7 +138,7 @@ async def test_a_tag_can_be_removed_even_if_the_acl_preview_fails(cluster: Clust
     with patch.object(PolicyChildren, "run", side_effect=ConfigError("too costly")):
         ended = await wgmap(cluster, "peer", "set", "web1", "--no-tags")
     assert "pairs may be cut" in ended.err
-    assert not cluster.machine.state.peers[1].spec.tags
+    assert not cluster.machine.state.peers[PeerNumber(1)].spec.tags
 
 
 async def test_policy_apply_names_an_unconfirmed_server_and_exits_with_3(tmp_path: Path) -> None:

@@ -21,6 +21,7 @@ from support.builders import state_machine
 from support.builders.admin_cluster import Cluster, Ended, serving, wgmap
 from wgmap.cli.api_client import Client
 from wgmap.errors import ConflictError, UnavailableError
+from wgmap.identifiers import DEFAULT_TENANT
 from wgmap.protocol import joining, trust
 from wgmap.protocol.trust import Certificate, Credentials
 from wgmap.wg.keys import PublicKey
@@ -82,7 +83,7 @@ class Operator:
 
     def certificate(self, name: str) -> Certificate:
         """Return a peer's certificate, after checking that servers and ledger agree with it."""
-        peer = self.cluster.machine.state.peer(name, 0)
+        peer = self.cluster.machine.state.peer(name, DEFAULT_TENANT)
         assert peer
         with directory.opened(self.path) as signer:
             certificate = signer.require(name).certificate

@@ -19,6 +19,7 @@ from support.builders.tls_api import Opened, issue, opening, section
 from support.fakes.cluster_log import ClusterLog
 from support.ports import free_port
 from support.waiting import eventually
+from wgmap.identifiers import PeerNumber, TenantId
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin.api import tenants
 from wgmap_cluster.admin.api.root import AdminApi
@@ -239,13 +240,13 @@ async def add_acme(cluster: Cluster, hosts: int = 1) -> None:
     for number in range(2, 2 + hosts):
         address = f"10.66.1.{number}/32"
         await cluster.apply(state_machine.enrol(f"h{number}", number, address, tenant=7))
-        await cluster.apply(state_machine.register(number, 1, address, tenant=7))
+        await cluster.apply(state_machine.register(number, 1, address, tenant=TenantId(7)))
 
 
 async def test_a_tenant_sees_a_suspension_and_cannot_undo_it(opened: Opened) -> None:
     cluster = opened.cluster
     await add_acme(cluster)
-    token = await issue(cluster, "acme", Role.ADMIN, 7)
+    token = await issue(cluster, "acme", Role.ADMIN, TenantId(7))
     assert (await opened.ask("GET", "/v1/fleet", token))[1]["suspended"] == 0
     result = json.loads((await wgmap(cluster, "--json", "tenant", "suspend", "acme")).out)
     assert (result["changed"], result["confirmed"]) == (True, ["ms1", "ms2", "ms3"])
@@ -272,11 +273,13 @@ async def test_hosts_are_deleted_only_after_they_have_closed_their_tunnels(
     deletion = asyncio.create_task(
         cluster.api.tenants.delete_tenant(7, state_machine.ORIGIN, with_peers=True)
     )
-    await eventually(lambda: state.is_suspended(7))
-    report = HostReport("1", (), assignment(state.peers[2], state).digest(), "", 7)
-    await cluster.apply(RecordReports(((state.peers[2].control_address, report),)))
+    await eventually(lambda: state.is_suspended(TenantId(7)))
+    report = HostReport(
+        "1", (), assignment(state.peers[PeerNumber(2)], state).digest(), "", TenantId(7)
+    )
+    await cluster.apply(RecordReports(((state.peers[PeerNumber(2)].control_address, report),)))
     assert (await deletion)["unconfirmed_hosts"] == 0
-    assert (state.tenant(7), list(state.peers)) == (None, [1])
+    assert (state.tenant(TenantId(7)), list(state.peers)) == (None, [1])
 
 
 async def test_an_interrupted_deletion_is_finished_although_hosts_are_silent(
@@ -284,8 +287,10 @@ async def test_an_interrupted_deletion_is_finished_although_hosts_are_silent(
 ) -> None:
     monkeypatch.setattr(tenants, "IDLE_WAIT_S", 0.0)
     await add_acme(cluster, hosts=3)
-    await cluster.apply(SuspendTenant(7, True, state_machine.ORIGIN))
-    await cluster.apply(DeleteTenant(7, state_machine.ORIGIN, with_peers=True, max_rows=1))
+    await cluster.apply(SuspendTenant(TenantId(7), True, state_machine.ORIGIN))
+    await cluster.apply(
+        DeleteTenant(TenantId(7), state_machine.ORIGIN, with_peers=True, max_rows=1)
+    )
     assert re.search(r"acme .* deleting", (await wgmap(cluster, "tenant", "list")).out)
     monkeypatch.setattr(tenants, "DeleteTenant", partial(DeleteTenant, max_rows=1))
     ended = await wgmap(cluster, "tenant", "delete", "acme", "--with-peers", "--yes")

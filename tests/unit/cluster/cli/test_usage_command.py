@@ -14,6 +14,7 @@ from support.builders.state_machine import ORIGIN
 from support.fakes.contacts import Responders
 from wgmap.cli.api_client import Client
 from wgmap.errors import TooFastError
+from wgmap.identifiers import PeerNumber, TenantId
 from wgmap.protocol.shared_gateways import SeatReport
 from wgmap.wg.keys import PrivateKey
 from wgmap_cluster.admin.api.executor import Executor
@@ -45,7 +46,9 @@ async def test_usage_prints_billing_advice_except_with_json(cluster: Cluster) ->
 
 
 async def test_the_table_the_json_and_the_metric_agree(cluster: Cluster) -> None:
-    await cluster.apply(RecordUsage("ms1", (Reading(7, b"", Traffic(2048, 2, 3, 4, 5, 6, 7, 8)),)))
+    await cluster.apply(
+        RecordUsage("ms1", (Reading(TenantId(7), b"", Traffic(2048, 2, 3, 4, 5, 6, 7, 8)),))
+    )
     lines = (await wgmap(cluster, "usage")).out.splitlines()
     assert [re.split("  +", line) for line in lines] == [
         ["TENANT", *(f"{path} {way}" for path in PATHS for way in ("IN", "OUT"))],
@@ -67,7 +70,7 @@ async def test_only_the_machines_of_a_tenants_own_gateway_can_add_to_its_usage(
     await post("gateways", name="edge", address="192.0.2.100", key=new_key())
     await post("devices", name="phone", tenant="acme", key=new_key())
     await post("gateways", name="other", address="192.0.2.101", key=new_key())
-    placement = cluster.machine.state.tenants[7].placement
+    placement = cluster.machine.state.tenants[TenantId(7)].placement
     assert placement is not None
     counts = {"gateway_in": 1, "gateway_out": 2, "exit_in": 3, "exit_out": 4}
     counts |= {"other_in": 5, "other_out": 6}
@@ -92,7 +95,7 @@ async def test_reports_of_a_gateway_machine_are_rate_limited_per_seat(
 
     await post("gateways", name="edge", address="192.0.2.100", key=new_key())
     await post("devices", name="phone", tenant="acme", key=new_key())
-    placement = cluster.machine.state.tenants[7].placement
+    placement = cluster.machine.state.tenants[TenantId(7)].placement
     assert placement is not None
     monkeypatch.setattr(log_share, "ENTRY_COST", 10**6)
     handlers = Gateways(
@@ -116,7 +119,7 @@ async def test_device_usage_shows_the_newest_report_from_any_server(cluster: Clu
     await cluster.apply(groups.add(groups.device("spare", 4, "10.66.128.4/32")))
     for server, count, age_s in (("ms1", 900, 60.0), ("ms2", 10, 1.0), ("ms3", 800, 90.0)):
         responders = Responders()
-        responders.device_usage[3] = DeviceUsage(2, count, 2 * count, age_s)
+        responders.device_usage[PeerNumber(3)] = DeviceUsage(PeerNumber(2), count, 2 * count, age_s)
         cluster.log.neighbours[server] = responders.contacts
     assert (await wgmap(cluster, "usage", "--devices")).out.splitlines() == [
         "DEVICE  TENANT   REPORTED IN  REPORTED OUT  REPORTED BY",

@@ -16,6 +16,7 @@ from support.builders.admin_cluster import STALENESS_S, WGMAP, Cluster, json_of,
 from support.builders.state_machine import revision
 from wgmap import __version__
 from wgmap.config import parse
+from wgmap.identifiers import PeerNumber
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.config import Identity
 
@@ -80,7 +81,7 @@ async def test_a_plain_lisp_client_is_enrolled_and_its_secret_is_not_shown(
     assert all(line.startswith("#") for line in ended.out.splitlines())
     assert "hush" not in ended.out
 
-    row = cluster.machine.state.peers[1]
+    row = cluster.machine.state.peers[PeerNumber(1)]
     assert (row.spec.lisp_key, row.spec.lisp_auth, row.control_key) == (b"hush", 1, b"")
     assert row.spec.allowed_endpoints == (state_machine.prefix("192.0.2.0/24"),)
     (shown,) = await json_of(cluster, "peer", "list")
@@ -93,7 +94,7 @@ async def test_a_plain_lisp_client_is_enrolled_and_its_secret_is_not_shown(
 async def test_lisp_authentication_defaults_to_sha256(cluster: Cluster) -> None:
     client = ("peer", "add", "x1", "--prefix", "10.66.9.0/24", "--control-address", "192.0.2.99")
     await wgmap(cluster, *client, "--lisp-key", "hush")
-    assert cluster.machine.state.peers[1].spec.lisp_auth == 2
+    assert cluster.machine.state.peers[PeerNumber(1)].spec.lisp_auth == 2
 
 
 @pytest.mark.parametrize(
@@ -330,7 +331,7 @@ async def test_lisp_auth_is_rejected_for_a_peer_without_a_lisp_key(cluster: Clus
     refused = await wgmap(cluster, "peer", "set", "a1", "--lisp-auth", "sha1")
     assert (refused.code, refused.out) == (2, "")
     assert "no LISP key" in refused.err
-    assert cluster.machine.state.peers[1].revision == revision(1)
+    assert cluster.machine.state.peers[PeerNumber(1)].revision == revision(1)
 
 
 async def test_a_lisp_key_set_later_defaults_to_sha256_and_keeps_a_chosen_algorithm(

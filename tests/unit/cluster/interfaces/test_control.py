@@ -18,6 +18,7 @@ from support.fakes.interface import MemoryInterface
 from support.waiting import TIMEOUT_S, eventually
 from wgmap import clock
 from wgmap.addresses import Endpoint, control_address, host_prefix, relay_address
+from wgmap.identifiers import DEFAULT_TENANT, NO_PEER, PeerNumber, TenantId
 from wgmap.wg.interface import InterfaceConfig, PeerConfig, WireGuardError
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.interfaces import control, setup
@@ -50,7 +51,13 @@ def row(number: int, *, revoked: bool = False, key_of: int = 0) -> Peer:
     """Return a peer's row; by default its key and address derive from the same number."""
     of = key_of or number
     return Peer(
-        number, f"p{number}", bytes(key(of)), address(of).packed, 0, PeerSpec(), revoked=revoked
+        PeerNumber(number),
+        f"p{number}",
+        bytes(key(of)),
+        address(of).packed,
+        DEFAULT_TENANT,
+        PeerSpec(),
+        revoked=revoked,
     )
 
 
@@ -121,10 +128,10 @@ def test_a_suspended_peer_loses_the_relay_and_a_deleted_one_its_tunnel() -> None
     plan.put(structs.replace(row(1), suspended=True))
     assert [change.allowed_ips for change in plan.pop_changes()] == [(own,)]
     plan.put(structs.replace(row(1), tenant=7))
-    relay = host_prefix(relay_address(key(77), address(1), 7))
+    relay = host_prefix(relay_address(key(77), address(1), TenantId(7)))
     assert [change.allowed_ips for change in plan.pop_changes()] == [(own, relay)]
     assert list(plan.peer_keys()) == [(1, key(1))]
-    plan.remove(1)
+    plan.remove(PeerNumber(1))
     assert plan.pop_changes() == (PeerConfig(key(1), remove=True),)
 
 
@@ -133,7 +140,7 @@ def test_the_key_of_a_deleted_peer_is_enrolled_again_while_the_tables_are_read()
     successor = row(2, key_of=1)
     plan.replace([successor])
     plan.put(row(1))
-    plan.remove(1)
+    plan.remove(PeerNumber(1))
     plan.put(successor)
     assert [(change.key, change.remove) for change in plan.pop_changes()] == [(key(1), False)]
 
@@ -143,9 +150,10 @@ async def test_a_peer_counts_as_active_when_its_rx_counter_rises() -> None:
     await device.configure(InterfaceConfig(peers=(PeerConfig(key(1)), PeerConfig(key(2)))))
     received = ReceivedBytes()
 
-    async def heard(rx_bytes: int) -> list[int]:
+    async def heard(rx_bytes: int) -> list[PeerNumber]:
         device.peers[key(1)] = replace(device.peers[key(1)], rx_bytes=rx_bytes)
-        keys = [(number, key(number)) for number in (1, 2, 3)]  # 2 never connects; 3 is missing
+        numbers = 1, 2, 3  # 2 never connects; 3 is missing
+        keys = [(PeerNumber(number), key(number)) for number in numbers]
         return received.update(keys, await device.dump())
 
     assert await heard(148) == [], "these bytes may be old"
@@ -157,7 +165,7 @@ async def test_a_peer_counts_as_active_when_its_rx_counter_rises() -> None:
 
 def test_plain_lisp_clients_get_no_wireguard_peer() -> None:
     plan = ControlPlan()
-    plan.put(Peer(1, "oor", b"", address(1).packed, 0, PeerSpec()))
+    plan.put(Peer(PeerNumber(1), "oor", b"", address(1).packed, DEFAULT_TENANT, PeerSpec()))
     assert plan.pop_changes() == ()
 
 
@@ -167,7 +175,9 @@ async def test_an_invitations_tunnel_is_reset_after_use_for_the_next_host() -> N
     plan = ControlPlan()
     keys = (bytes(key(7)),)
     addresses = (address(7).packed,)
-    invitation = Invitation("i1", "{host}", 0, PeerSpec(), keys, addresses, 60.0, 1, replaces=0)
+    invitation = Invitation(
+        "i1", "{host}", DEFAULT_TENANT, PeerSpec(), keys, addresses, 60.0, 1, replaces=NO_PEER
+    )
     plan.replace([row(1), invitation])
     await device.configure(InterfaceConfig(peers=plan.pop_changes()))
     assert {*device.peers} == {key(1), key(7)}
@@ -347,7 +357,11 @@ async def test_the_tls_listener_learns_the_tenants_of_its_links(rig: Rig, tmp_pa
             await rig.peers.count_reachable()
             assert link_owners.decode(listener.recv(100)) == {link: (7, hash(key(2)))}
             tunnel = (bytes(key(3)),), (address(3).packed,)
-            rig.put(Invitation("i", "{host}", 8, PeerSpec(), *tunnel, 60.0, 1, replaces=0))
+            rig.put(
+                Invitation(
+                    "i", "{host}", TenantId(8), PeerSpec(), *tunnel, 60.0, 1, replaces=NO_PEER
+                )
+            )
             await rig.has(1, 2, 3)
             rig.seen(3, handshake=1e12)
             invited = Endpoint(link.address, 40001)
@@ -430,12 +444,12 @@ async def test_the_hosts_of_a_suspended_tenant_have_no_relay(rig: Rig) -> None:
         return [len(rig.device.peers[key(number)].allowed_ips) for number in (1, 2)]
 
     rig.peers = ControlPeers(rig.device.open, rig.machine, rig.saved, relay=key(77))
-    rig.put(Tenant(7, suspended=True))
+    rig.put(Tenant(TenantId(7), suspended=True))
     async with rig.running(1):
         rig.put(structs.replace(row(2), tenant=7))
         await rig.has(1, 2)
         assert count_addresses() == [2, 1]
-        rig.put(Tenant(7))
+        rig.put(Tenant(TenantId(7)))
         await eventually(lambda: count_addresses() == [2, 2])
-        rig.put(Tenant(7, suspended=True))
+        rig.put(Tenant(TenantId(7), suspended=True))
         await eventually(lambda: count_addresses() == [2, 1])

@@ -11,6 +11,7 @@ from support.builders.deciders import RunningDeciders
 from support.builders.state_machine import ORIGIN, bootstrap, enrol, load_snapshot
 from support.fakes.log import MemoryLog
 from support.waiting import TIMEOUT_S, eventually
+from wgmap.identifiers import DEFAULT_TENANT, PeerNumber
 from wgmap_cluster.log.interface import MAX_ASK_BYTES, LogStatus, MemberStatus, Outcome, Proposal
 from wgmap_cluster.replica import decider, forwarding
 from wgmap_cluster.replica.forwarding import Batch, Reply, Situation, Verdict, to_winner
@@ -30,8 +31,8 @@ from wgmap_cluster.state.machine import Machine
 NAMES = ("ms1", "ms2", "ms3")
 PREFIX = "10.66.0.1/32"
 NOTE = Note("note", "", "", ORIGIN)
-RESUME = SetSuspended("a1", 0, False, ORIGIN)
-SUSPEND = SetSuspended("a1", 0, True, ORIGIN)
+RESUME = SetSuspended("a1", DEFAULT_TENANT, False, ORIGIN)
+SUSPEND = SetSuspended("a1", DEFAULT_TENANT, True, ORIGIN)
 
 
 class Server(MemoryLog):
@@ -163,7 +164,9 @@ async def test_a_frozen_leader_that_resumes_does_not_undo_later_commands_with_a_
     cluster.servers["ms3"].leads = "ms3"
     assert (await cluster.submit("ms3", SUSPEND)).result == Done(1)
     await cluster.deciders["ms1"].answer(unread.encode())
-    assert all(server.machine.state.peers[1].suspended for server in cluster.servers.values())
+    assert all(
+        server.machine.state.peers[PeerNumber(1)].suspended for server in cluster.servers.values()
+    )
 
 
 @pytest.mark.parametrize("fence_loses", [False, True])
@@ -181,7 +184,7 @@ async def test_a_timed_out_batch_that_arrives_late_does_not_undo_later_commands(
     assert (await cluster.submit("ms2", RESUME)).outcome is Outcome.UNKNOWN
     assert (await cluster.submit("ms3", SUSPEND)).result == Done(1)
     await cluster.deciders["ms1"].answer(*delayed)
-    assert cluster.servers["ms1"].machine.state.peers[1].suspended
+    assert cluster.servers["ms1"].machine.state.peers[PeerNumber(1)].suspended
 
 
 async def test_a_command_returned_by_a_former_leader_is_forwarded_to_the_new_leader(

@@ -17,6 +17,7 @@ from support.builders.state_machine import (
     register,
     set_tenant,
 )
+from wgmap.identifiers import PeerNumber, TenantId
 from wgmap_cluster.replica import evaluation
 from wgmap_cluster.replica.evaluation import evaluate
 from wgmap_cluster.state import commands, events, rules
@@ -50,11 +51,11 @@ def test_a_batch_equals_its_commands_applied_in_sequence_even_with_full_event_fe
         set_tenant(7),
         enrol("a1", 1, PREFIX, tenant=7),
         enrol("rival", 2, PREFIX, tenant=7),
-        register(1, 1, PREFIX, tenant=7),
+        register(1, 1, PREFIX, tenant=TenantId(7)),
         commands.Note("note", "", "", ORIGIN),
-        register(1, 2, PREFIX, tenant=7, at="192.0.2.12"),
-        Revoke("a1", ORIGIN, tenant=7),
-        commands.DeleteTenant(7, ORIGIN),
+        register(1, 2, PREFIX, tenant=TenantId(7), at="192.0.2.12"),
+        Revoke("a1", ORIGIN, tenant=TenantId(7)),
+        commands.DeleteTenant(TenantId(7), ORIGIN),
     ]
     in_turn = Driver()
     expected = list(map(in_turn.apply, script))
@@ -74,7 +75,7 @@ def test_a_bug_after_the_first_row_fails_only_its_command(monkeypatch: pytest.Mo
     entry, results = decide_all(machine, Revoke("a1", ORIGIN), register(1, 1, PREFIX))
     assert results == [Refused(Reason.BUG, "KeyError"), Done(1)]
     assert machine.apply(3, entry)
-    assert not machine.state.peers[1].revoked
+    assert not machine.state.peers[PeerNumber(1)].revoked
     assert machine.state.mappings
 
 
@@ -120,18 +121,18 @@ def test_a_step_of_a_tenants_deletion_shrinks_until_the_rows_of_its_groups_fit(
         driver.done(add(replace(plain, spec=replace(plain.spec, tags=tags))))
         site = f"10.67.{number}.0/24"
         driver.done(add(device(f"d{number}", 10 + number, site, of=2 * number + 1, tenant=7)))
-    driver.done(commands.SuspendTenant(7, True, ORIGIN))
+    driver.done(commands.SuspendTenant(TenantId(7), True, ORIGIN))
     monkeypatch.setattr(evaluation, "MAX_RESULT_BYTES", 6000)  # Two groups fit, and four do not.
     state = driver.machine.state
-    step = commands.DeleteTenant(7, ORIGIN, with_peers=True, max_rows=8)
+    step = commands.DeleteTenant(TenantId(7), ORIGIN, with_peers=True, max_rows=8)
 
     driver.done(step)
     assert len(state.peers) == 14
     assert sum(len(peer.spec.sites) for peer in state.peers.values()) == 6
     for _ in range(14):
-        if state.tenant(7):
+        if state.tenant(TenantId(7)):
             driver.done(step)
-    assert state.tenant(7) is None
+    assert state.tenant(TenantId(7)) is None
     assert not state.peers
 
 
@@ -139,7 +140,7 @@ def test_a_step_that_cannot_shrink_further_is_refused(monkeypatch: pytest.Monkey
     driver = Driver()
     driver.done(set_tenant(7))
     monkeypatch.setattr(evaluation, "MAX_RESULT_BYTES", 1)
-    assert driver.refused(commands.DeleteTenant(7, ORIGIN)) is Reason.LIMIT
+    assert driver.refused(commands.DeleteTenant(TenantId(7), ORIGIN)) is Reason.LIMIT
 
 
 def test_a_log_entry_with_a_stale_base_is_skipped_even_after_a_snapshot() -> None:

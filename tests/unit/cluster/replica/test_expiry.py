@@ -3,6 +3,7 @@
 import pytest
 
 from support.builders.state_machine import Driver, enrol, register, set_peer
+from wgmap.identifiers import PeerNumber
 from wgmap_cluster.replica import expiry
 from wgmap_cluster.replica.expiry import LeaderClock
 from wgmap_cluster.state.commands import Expire, encode
@@ -42,7 +43,7 @@ def test_a_new_leader_continues_the_replicated_clock_and_restarts_the_grace_peri
     for passed in range(5, 180, 5):
         assert clock.tick(2000.0 + passed, 4, state) == Expire(50.0 + passed)
     command = clock.tick(2190.0, 4, state)
-    assert command == Expire(240.0, (1,)), "grace again: 180 s after it became leader"
+    assert command == Expire(240.0, (PeerNumber(1),)), "grace again: 180 s after it became leader"
     assert command is not None
     driver.apply_bytes(encode(command))
     assert not state.mappings
@@ -67,7 +68,7 @@ def test_a_leader_resuming_from_a_long_pause_expires_no_peer_before_a_new_grace_
     assert driver.machine.state.cluster.clock < 300.0, "what it slept does not count"
     assert driver.machine.state.mappings
     assert clock.tick(4600.0 + 180, 3, driver.machine.state) == Expire(
-        driver.machine.state.cluster.clock + 10.0, (1,)
+        driver.machine.state.cluster.clock + 10.0, (PeerNumber(1),)
     ), "who does not come back has left"
 
 
@@ -103,7 +104,7 @@ def test_an_ephemeral_peer_counts_as_gone_after_a_day_even_across_leader_electio
     ticked(second, driver, 1000.0, 1000)
     assert not second.abandoned
     ticked(second, driver, 2000.0, 5)
-    assert second.abandoned == [state.peers[1]]
+    assert second.abandoned == [state.peers[PeerNumber(1)]]
 
 
 def test_a_new_leader_waits_15_minutes_before_deleting_an_absent_ephemeral_peer() -> None:
@@ -114,6 +115,6 @@ def test_a_new_leader_waits_15_minutes_before_deleting_an_absent_ephemeral_peer(
     ticked(clock, driver, 1000.0, 900)
     assert not clock.abandoned
     ticked(clock, driver, 1900.0, 5)
-    assert clock.abandoned == [state.peers[1]]
+    assert clock.abandoned == [state.peers[PeerNumber(1)]]
     clock.tick(1905.0, None, state)
     assert not clock.abandoned

@@ -4,6 +4,7 @@ import asyncio
 
 from support.builders.state_machine import Driver, enrol
 from support.waiting import eventually
+from wgmap.identifiers import DEFAULT_TENANT
 from wgmap_cluster.replica.memory import free_replaced_states
 
 
@@ -18,6 +19,6 @@ async def test_loading_a_snapshot_frees_the_old_state_and_keeps_the_new_state() 
     assert machine.state is replaced, "loading changes nothing"
     assert replaced.peers
     install()
-    await eventually(lambda: not replaced.peers and not replaced.names[0])
+    await eventually(lambda: not replaced.peers and not replaced.names[DEFAULT_TENANT])
     assert machine.state.peer("a1") is not None
     task.cancel()

@@ -6,6 +6,7 @@ import msgspec
 import pytest
 
 from support.builders.state_machine import ORIGIN, Driver, enrol, register
+from wgmap.identifiers import PeerNumber, TenantId
 from wgmap_cluster.log.interface import MAX_ASK_BYTES
 from wgmap_cluster.replica.presence import (
     MAX_CHANGES,
@@ -39,7 +40,7 @@ class Leader:
         hearings = []
         for numbers in heard_by_servers:
             heard = HeardPeers()
-            heard.add(numbers, 0.0)
+            heard.add(map(PeerNumber, numbers), 0.0)
             hearings.append(heard.report(0.0))
         entries = []
         for _ in range(seconds):
@@ -54,9 +55,9 @@ def test_a_host_that_no_server_has_seen_for_the_timeout_is_marked_offline_once()
     leader = Leader()
     assert leader.run(299, [1], [2]) == []
     assert leader.run(OFFLINE_AFTER_S - 1, [1], []) == []
-    assert leader.run(1, [1], []) == [(Presence(2, False, 1300),)]
+    assert leader.run(1, [1], []) == [(Presence(PeerNumber(2), False, 1300),)]
     assert leader.run(300, [1], []) == []
-    assert leader.driver.apply(SetPresence((Presence(2, False, 999),))) == Done(0)
+    assert leader.driver.apply(SetPresence((Presence(PeerNumber(2), False, 999),))) == Done(0)
 
 
 def test_a_new_leader_waits_before_marking_hosts_offline_and_repeats_no_change() -> None:
@@ -75,7 +76,7 @@ def test_no_host_is_marked_offline_while_the_servers_see_no_host_at_all() -> Non
     assert leader.run(1000, []) == []
     assert leader.judge.is_deaf(leader.now)
     assert leader.run(60, [1]) == [], "the others get time to return"
-    assert leader.run(30, [1]) == [(Presence(2, False, 1001),)]
+    assert leader.run(30, [1]) == [(Presence(PeerNumber(2), False, 1001),)]
 
 
 @pytest.mark.parametrize(("silent_s", "entries"), [(100, 0), (OFFLINE_AFTER_S, 10)])
@@ -92,8 +93,8 @@ def test_a_large_tenant_going_offline_takes_few_log_entries_and_delays_no_other_
     spec = PeerSpec()
     for number in fleet:
         tenant = int(number == fleet[-1])
-        leader.state.put(Peer(number, f"a{number}", b"", b"", tenant, spec))
-        leader.state.put(Presence(number, True, 0))
+        leader.state.put(Peer(PeerNumber(number), f"a{number}", b"", b"", TenantId(tenant), spec))
+        leader.state.put(Presence(PeerNumber(number), True, 0))
     entries = leader.run(160, [1, 2])  # This leader waits for 80 s.
     assert sorted(row.peer for rows in entries for row in rows) == list(fleet)
     assert len(entries) <= 70
@@ -109,8 +110,8 @@ def test_a_revoked_peer_is_neither_online_nor_offline() -> None:
 
 def test_a_server_reports_only_recently_seen_peers_and_each_only_once() -> None:
     heard = HeardPeers()
-    heard.add([7, 8], 10.0)
-    heard.add([8], 100.0)
+    heard.add([PeerNumber(7), PeerNumber(8)], 10.0)
+    heard.add([PeerNumber(8)], 100.0)
     assert heard.report(50.0).gaps == (8,)
     assert heard.report(50.0).gaps == ()
 
@@ -118,5 +119,5 @@ def test_a_server_reports_only_recently_seen_peers_and_each_only_once() -> None:
 def test_the_largest_presence_report_and_command_fit_their_size_limits() -> None:
     hearing = Hearing((1 << 62,) * MAX_HEARD, has_tunnels=True)
     assert len(msgspec.msgpack.encode(hearing)) < MAX_ASK_BYTES
-    command = SetPresence((Presence(1 << 62, True, 1 << 31),) * MAX_CHANGES)
+    command = SetPresence((Presence(PeerNumber(1 << 62), True, 1 << 31),) * MAX_CHANGES)
     assert len(encode(command)) < MAX_COMMAND_BYTES

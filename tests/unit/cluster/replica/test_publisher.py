@@ -24,6 +24,7 @@ from support.builders.state_machine import (
 from support.fakes.log import MemoryLog
 from support.fakes.responder import Client
 from support.waiting import TIMEOUT_S, eventually
+from wgmap.identifiers import DEFAULT_TENANT, NO_PEER, PeerNumber, TenantId
 from wgmap_cluster.log.interface import LogStatus
 from wgmap_cluster.log.voters import Member
 from wgmap_cluster.replica import publisher
@@ -132,7 +133,7 @@ async def test_a_responder_receives_a_commands_rows_before_its_result(
 ) -> None:
     assert await client.propose(register(1, 7, PREFIX)) == ProposeResult(1, applied=True)
     assert len(client.state.mappings) == 1
-    assert client.state.registrations[1].nonce == 7
+    assert client.state.registrations[PeerNumber(1)].nonce == 7
     refused = await client.propose(register(1, 8, "10.67.0.0/24"))
     assert refused == ProposeResult(2, applied=False, refused=Reason.NOT_OWNER)
 
@@ -142,7 +143,9 @@ async def test_a_join_that_only_the_replica_can_refuse_does_not_enter_the_log(
 ) -> None:
     monkeypatch.setattr(audit, "TENANT_ROWS", 1)
     await bench.do(set_tenant(1))
-    await bench.do(commands.Invite("i", "{host}", 1, PeerSpec(), (key(9),), 60, 9, False, ORIGIN))
+    await bench.do(
+        commands.Invite("i", "{host}", TenantId(1), PeerSpec(), (key(9),), 60, 9, False, ORIGIN)
+    )
     before = len(bench.log.entries)
     joins = (commands.Join("i", key(host), "web", ORIGIN) for host in (2, 2, 3))
     results = [await client.propose(join) for join in joins]
@@ -203,7 +206,7 @@ async def test_a_cloned_peer_enters_the_audit_trail_at_most_every_ten_minutes(
     assert clocks() == []
     for number, clock in enumerate((1.0, 600.0, 602.0), 1):
         await bench.do(commands.Expire(clock))
-        client.link.send(Cloned(1, ipaddress.ip_address("192.0.2.11").packed))
+        client.link.send(Cloned(PeerNumber(1), ipaddress.ip_address("192.0.2.11").packed))
         await client.barrier(number)  # the clock is stopped until it has arrived
         await eventually(
             lambda: (0, "a1") in audit.clones(state, publisher.CLONE_REPORT_INTERVAL_S)
@@ -249,7 +252,7 @@ async def test_a_responder_ahead_of_a_restarted_replica_waits_for_it(
     await bench.do(enrol("b", 2, "10.66.2.0/24"))
     await bench.do(enrol("c", 3, "10.66.3.0/24"))
     await ahead.until(lambda: ahead.state.names)
-    assert list(ahead.state.names[0]) == ["c"], "what it had already is not told again"
+    assert list(ahead.state.names[DEFAULT_TENANT]) == ["c"], "what it had already is not told again"
     assert ahead.copies == 0
     await ahead.close()
 
@@ -288,7 +291,9 @@ async def test_after_a_snapshot_is_loaded_a_responder_gets_a_full_copy_before_th
     load_snapshot(bench.machine, other.snapshot())
     bench.publisher.send_lease(5.0)
     await client.until(lambda: client.lease == 5.0)
-    assert list(client.state.names[0]) == ["x"], "it comes behind the state that it is about"
+    assert list(client.state.names[DEFAULT_TENANT]) == ["x"], (
+        "it comes behind the state that it is about"
+    )
     assert client.copies == 2
 
 
@@ -320,14 +325,14 @@ async def test_changes_during_a_copy_are_neither_lost_nor_undone(
         await bench.do(set_peer(bench.machine, f"p{number}", new_name=f"q{number}"))
         await bench.do(enrol(f"r{number}", 100 + number, f"10.66.{100 + number}.0/24"))
         if number % 2:  # Its key and its address go to a new peer.
-            await bench.do(commands.DeletePeer(f"q{number}", 0, ORIGIN))
+            await bench.do(commands.DeletePeer(f"q{number}", DEFAULT_TENANT, ORIGIN))
             await bench.do(enrol(f"p{number}", number, f"10.66.{number}.0/24"))
         await asyncio.sleep(0)
     await late.until(lambda: late.copies and late.index == bench.machine.index)
     assert same_tables(bench, late)
     state = bench.machine.state
     assert (late.state.names, late.state.keys) == (state.names, state.keys)
-    assert late.state.enrolled_prefixes(0) == state.enrolled_prefixes(0)
+    assert late.state.enrolled_prefixes(DEFAULT_TENANT) == state.enrolled_prefixes(DEFAULT_TENANT)
     await late.close()
 
 
@@ -410,12 +415,12 @@ async def test_a_contacts_query_returns_the_responders_reply_or_is_empty_on_fail
     bench: Bench, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(publisher, "QUERY_TIMEOUT_S", 0.2)
-    asked = msgspec.msgpack.encode(ContactsQuery(0, 0, 0, 9))
+    asked = msgspec.msgpack.encode(ContactsQuery(0, NO_PEER, NO_PEER, 9))
     assert await bench.publisher.answer_query(asked) == b"", "it does not answer"
-    client.known = (Contact(1, 2, 1.5, "acknowledged"),)
+    client.known = (Contact(PeerNumber(1), PeerNumber(2), 1.5, "acknowledged"),)
     reply = msgspec.msgpack.decode(await bench.publisher.answer_query(asked), type=ContactsReply)
     assert reply.contacts == client.known
-    for nonsense in (b"", b"\xc1", msgspec.msgpack.encode(ContactsQuery(0, 0, 0, -1))):
+    for nonsense in (b"", b"\xc1", msgspec.msgpack.encode(ContactsQuery(0, NO_PEER, NO_PEER, -1))):
         assert await bench.publisher.answer_query(nonsense) == b""
     await client.close()
     await eventually(lambda: not bench.publisher.responders)

@@ -31,6 +31,7 @@ from support.waiting import TIMEOUT_S, eventually
 from wgmap.clock import now
 from wgmap.config import parse
 from wgmap.errors import UnavailableError
+from wgmap.identifiers import DEFAULT_TENANT, TenantId
 from wgmap.wg.interface import InterfaceConfig, PeerConfig
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin.api.root import AdminApi
@@ -269,7 +270,10 @@ async def test_the_leader_deletes_an_ephemeral_peer_only_while_some_server_sees_
     monkeypatch.setattr("wgmap_cluster.state.life_cycle.EPHEMERAL_GRACE_S", 0.06)
     monkeypatch.setattr("wgmap_cluster.state.life_cycle.MIN_LISTENING_S", 0.06)
     spec = PeerSpec((prefix("10.66.1.0/24"),), ephemeral=True)
-    whole.before(bootstrap(1), commands.Enrol((commands.NewPeer("a1", 0, spec, key(1)),), ORIGIN))
+    whole.before(
+        bootstrap(1),
+        commands.Enrol((commands.NewPeer("a1", DEFAULT_TENANT, spec, key(1)),), ORIGIN),
+    )
     whole.before(enrol("stays", 2), register(1, 1, "10.66.1.0/24", ttl=1))
     async with whole.running():
         await eventually(lambda: whole.machine.state.cluster.clock > 0.3)  # five grace periods
@@ -365,13 +369,13 @@ async def test_the_admin_process_discards_an_interrupted_full_copy_of_the_state(
         task = asyncio.create_task(remote.run())
         try:
             link = await attached.get()
-            await fill(link, (Tenant(7),), 5, 60.0)
+            await fill(link, (Tenant(TenantId(7)),), 5, 60.0)
             await asyncio.wait_for(remote.has_state.wait(), TIMEOUT_S)
-            link.send(Frame(6, (Tenant(8),), begins=True))
+            link.send(Frame(6, (Tenant(TenantId(8)),), begins=True))
             await link.drain()
             await link.close()
             link = await asyncio.wait_for(attached.get(), TIMEOUT_S)
-            link.send(Frame(7, (Tenant(9),)))
+            link.send(Frame(7, (Tenant(TenantId(9)),)))
             await eventually(lambda: set(remote.machine.state.tenants) == {7, 9})
             await link.close()
         finally:

@@ -14,6 +14,7 @@ from support.builders.tables import (
     prefix,
     request,
 )
+from wgmap.identifiers import PeerId, PeerNumber, TenantId
 from wgmap.lisp.codec import decode, encode
 from wgmap.lisp.messages import (
     Eid,
@@ -35,21 +36,23 @@ OWN = Record(Eid(ipaddress.ip_network("10.66.1.1/32")))
 ROWS = (
     enrolled("a1"),
     enrolled("a2"),
-    enrolled("a4", tenant=4),
+    enrolled("a4", tenant=TenantId(4)),
     mapped("a1", "10.66.1.1/32"),
     mapped("a2", "10.66.2.1/32"),
-    mapped("a4", "10.66.4.1/32", tenant=4),
+    mapped("a4", "10.66.4.1/32", tenant=TenantId(4)),
 )
 
 
 def gone(number: int, tenant: int = 0, *, held: bool = True) -> Revocation:
     where = (prefix(f"10.66.200.{number % 256}/32"),)
     data_key = key(f"x{number}") if held else b""
-    return Revocation(number, 1000 + number, tenant, where, data_key, peer_id=number)
+    return Revocation(
+        number, PeerNumber(1000 + number), TenantId(tenant), where, data_key, peer_id=PeerId(number)
+    )
 
 
 def lookup(token: SyncToken, *, refresh: bool = False, tenant: int = 0) -> bytes:
-    eid = Eid(ipaddress.ip_network("10.66.2.1/32"), tenant)
+    eid = Eid(ipaddress.ip_network("10.66.2.1/32"), TenantId(tenant))
     rloc = ipaddress.ip_address(control("a1"))
     records = (RequestRecord(eid),)
     return encode(MapRequest(7, (rloc,), records, smr_invoked=refresh, xtr=token.xtr()))

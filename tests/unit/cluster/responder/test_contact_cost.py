@@ -15,6 +15,7 @@ import pytest
 from msgspec.structs import replace
 
 from support.builders import tables
+from wgmap.identifiers import TenantId
 from wgmap.lisp.codec import acknowledgement
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.responder import runner
@@ -22,7 +23,7 @@ from wgmap_cluster.responder.limits import Settings
 from wgmap_cluster.runtime import rate_limit
 from wgmap_cluster.state.rows import Locator, Row, Tenant
 
-TENANT = 7
+TENANT = TenantId(7)
 HOSTS = range(1, 41)
 MAX_CALLS = 225  # A tenth above the count on Python 3.11; later versions make fewer.
 

@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from support.builders.tables import Network, enrolled, mapped, replies, request, server, told
+from wgmap.identifiers import PeerNumber
 from wgmap_cluster.responder import subscriptions
 from wgmap_cluster.responder.notifier import MAX_CONTACTS
 from wgmap_cluster.responder.outbox import LOOKUP_ATTEMPTS
@@ -21,7 +22,9 @@ THREE = (
 
 def known(network: Network, peer: int = 0, other: int = 0, most: int = 100) -> list[Contact]:
     (answer,) = told(
-        network.service.on_replica_message(ContactsQuery(5, peer, other, most), network.now)
+        network.service.on_replica_message(
+            ContactsQuery(5, PeerNumber(peer), PeerNumber(other), most), network.now
+        )
     )
     assert isinstance(answer, ContactsReply)
     assert answer.number == 5

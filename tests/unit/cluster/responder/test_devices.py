@@ -24,6 +24,7 @@ from support.builders.tables import (
     sent,
 )
 from support.properties.policy import SERVICES, random_peer, random_policy
+from wgmap.identifiers import DEFAULT_TENANT, PeerId, PeerNumber
 from wgmap.protocol import devices
 from wgmap.protocol.devices import (
     ChangeQuery,
@@ -58,13 +59,13 @@ def group(name: str = "g50", tags: str = "", *, is_exit: bool = False) -> Peer:
         is_exit=is_exit,
         as_group=GroupSpec(packed("192.0.2.100"), key(name)),
     )
-    return Peer(number(name), name, b"", b"", 0, spec, id=number(name))
+    return Peer(number(name), name, b"", b"", DEFAULT_TENANT, spec, id=PeerId(number(name)))
 
 
 def device(name: str, tags: str = "", *networks: str, of: int = 50) -> Peer:
     prefixes = tuple(map(prefix, (f"10.66.128.{number(name)}/32", *networks)))
-    spec = PeerSpec(prefixes, tags=tuple(tags.split()), group=of, device_key=key(name))
-    return Peer(number(name), name, b"", b"", 0, spec, id=number(name))
+    spec = PeerSpec(prefixes, tags=tuple(tags.split()), group=PeerNumber(of), device_key=key(name))
+    return Peer(number(name), name, b"", b"", DEFAULT_TENANT, spec, id=PeerId(number(name)))
 
 
 def host(name: str, tags: str = "", *, of: int = 0) -> list[Row]:
@@ -173,8 +174,12 @@ def test_only_the_holder_of_its_group_reports_the_bytes_of_a_device() -> None:
     tell(network, "a1", replace(HINT, address=bytes(16), bytes_in=most, bytes_out=most - 1))
     tell(network, "a2", HINT)
     tell(network, "a1", replace(HINT, key=key("d11")))
-    actions = network.service.on_replica_message(DeviceUsageQuery(5, (10, 11)), network.now + 2)
-    assert actions == [DeviceUsageReply(5, {10: DeviceUsage(1, most, most - 1, 2.0)})]
+    actions = network.service.on_replica_message(
+        DeviceUsageQuery(5, (PeerNumber(10), PeerNumber(11))), network.now + 2
+    )
+    assert actions == [
+        DeviceUsageReply(5, {PeerNumber(10): DeviceUsage(PeerNumber(1), most, most - 1, 2.0)})
+    ]
 
 
 def test_only_the_holder_learns_endpoints_and_only_those_of_its_own_sites() -> None:

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from support.builders.tables import SETTINGS, Network, control, enrolled, mapped, replies
+from wgmap.identifiers import DEFAULT_TENANT, TenantId
 from wgmap.protocol.dns import CONTACT_OPTION, MAX_ADDRESSES, MAX_BYTES, NONCE_BYTES, read_query
 from wgmap_cluster.responder.dns import QUERY_COST
 from wgmap_cluster.state.rows import Peer, Row, Tenant
@@ -61,7 +62,7 @@ def test_a_name_resolves_to_the_enrolled_addresses_even_without_a_registration(
 
 @pytest.mark.parametrize("name", ["a9.wgmap", "a2.wgmap", "a3.wgmap", "9.1.77.10.in-addr.arpa"])
 def test_peers_that_are_revoked_or_of_other_tenants_have_no_name(name: str) -> None:
-    elsewhere = enrolled("a2", tenant=7)
+    elsewhere = enrolled("a2", tenant=TenantId(7))
     revoked = enrolled("a3", revoked=True)
     assert Server(A1, elsewhere, revoked).ask(name) == (NXDOMAIN, [])
 
@@ -78,19 +79,24 @@ def test_every_well_formed_query_gets_a_response(name: str) -> None:
 def test_a_suspended_tenant_gets_no_names() -> None:
     query = dns.message.make_query("a1.wgmap", "A").to_wire()
     assert (
-        Server(A1, Tenant(0, suspended=True)).names.answer(query, control("a1"), 0.0).response
+        Server(A1, Tenant(DEFAULT_TENANT, suspended=True))
+        .names.answer(query, control("a1"), 0.0)
+        .response
         is None
     )
 
 
 def test_names_are_resolved_case_insensitively() -> None:
     first = named("Git", enrolled("a2", "10.66.2.1/32"))
-    others = [named("git", enrolled("a3", tenant=7))]
+    others = [named("git", enrolled("a3", tenant=TenantId(7)))]
     assert Server(A1, first, *others).ask("git.wgmap") == (NOERROR, ["10.66.2.1"])
     renamed = Network(A1, first)
     renamed.change(named("web", first))
     tables = renamed.service.consumer.tables
-    assert (tables.peer_by_dns_name("git", 0), tables.peer_by_dns_name("WEB", 0)) == (
+    assert (
+        tables.peer_by_dns_name("git", DEFAULT_TENANT),
+        tables.peer_by_dns_name("WEB", DEFAULT_TENANT),
+    ) == (
         None,
         named("web", first),
     )

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from wgmap.identifiers import DEFAULT_TENANT
 from wgmap.lisp.codec import TYPE_MAP_NOTIFY_ACK, TYPE_MAP_REGISTER, TYPE_MAP_REQUEST
 from wgmap.lisp.messages import NOTIFIES
 from wgmap_cluster.responder.early_drop import (
@@ -54,7 +55,7 @@ def passed(udp: socket.socket) -> Counter[bytes]:
 def overload(served: int, late: int) -> Outcomes:
     outcomes = Outcomes()
     outcomes.served = served
-    outcomes.late[0] = late
+    outcomes.late[DEFAULT_TENANT] = late
     return outcomes
 
 

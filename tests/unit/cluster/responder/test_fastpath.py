@@ -6,6 +6,7 @@ from dataclasses import replace
 from hypothesis import given
 from hypothesis import strategies as st
 
+from wgmap.identifiers import DEFAULT_TENANT, TenantId
 from wgmap.lisp.codec import decode, encode
 from wgmap.lisp.messages import Eid, MapRequest, RequestRecord
 from wgmap.lisp.sync_token import SyncToken
@@ -38,13 +39,15 @@ SOURCE = ("fd77:676d:6170::1", 4342)
 @given(requests)
 def test_the_fast_path_parses_a_typical_request_like_the_codec(message: MapRequest) -> None:
     data = encode(message)
-    assert parse_fastpath(data, SOURCE) == parse_request(data, 0, SOURCE)
+    assert parse_fastpath(data, SOURCE) == parse_request(data, DEFAULT_TENANT, SOURCE)
 
 
 def in_tenant(message: MapRequest, tenant: int) -> bytes:
     """Encode a request with its EIDs in a tenant."""
-    source = message.source_eid and Eid(message.source_eid.prefix, tenant)
-    records = tuple(RequestRecord(Eid(record.eid.prefix, tenant)) for record in message.records)
+    source = message.source_eid and Eid(message.source_eid.prefix, TenantId(tenant))
+    records = tuple(
+        RequestRecord(Eid(record.eid.prefix, TenantId(tenant))) for record in message.records
+    )
     return encode(replace(message, source_eid=source, records=records))
 
 
@@ -53,8 +56,8 @@ def test_the_fast_path_accepts_only_requests_in_the_senders_tenant(
     message: MapRequest, asked: int, own: int
 ) -> None:
     data = in_tenant(message, asked)
-    expected = parse_request(data, own, SOURCE) if asked == own else None
-    assert parse_fastpath(data, SOURCE, own) == expected
+    expected = parse_request(data, TenantId(own), SOURCE) if asked == own else None
+    assert parse_fastpath(data, SOURCE, TenantId(own)) == expected
 
 
 @given(requests, st.sampled_from([0, 7]), st.data())
@@ -65,10 +68,10 @@ def test_the_fast_path_accepts_only_valid_requests(
     for _ in range(data.draw(st.integers(0, 3))):
         raw[data.draw(st.integers(0, len(raw) - 1))] = data.draw(st.integers(0, 255))
     cut = bytes(raw[: data.draw(st.integers(0, len(raw)))] if data.draw(st.booleans()) else raw)
-    usual = parse_fastpath(cut, SOURCE, tenant)
+    usual = parse_fastpath(cut, SOURCE, TenantId(tenant))
     if usual is None:
         return
-    assert usual == parse_request(cut, tenant, SOURCE)
+    assert usual == parse_request(cut, TenantId(tenant), SOURCE)
     read = decode(cut)
     assert isinstance(read, MapRequest)
     (record,) = read.records

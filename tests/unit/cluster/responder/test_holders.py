@@ -16,6 +16,7 @@ from support.builders.tables import (
     sent,
     told,
 )
+from wgmap.identifiers import DEFAULT_TENANT, PeerNumber
 from wgmap.protocol import assignments
 from wgmap.protocol.holding import MESSAGE, Claim, Heartbeat, decode_holder_status, encode
 from wgmap_cluster.peer_config.agent_config import assignment
@@ -27,14 +28,21 @@ from wgmap_cluster.stream.messages import Propose
 POOL = "10.66.128.0/24"
 RESOLVER = "10.66.128.1/32"
 GATEWAY = GroupSpec(bytes((192, 0, 2, 100)), key("gateway"))
-GROUP = Peer(9, "gw", b"", b"", 0, PeerSpec((prefix(POOL), prefix(RESOLVER)), as_group=GATEWAY))
+GROUP = Peer(
+    PeerNumber(9),
+    "gw",
+    b"",
+    b"",
+    DEFAULT_TENANT,
+    PeerSpec((prefix(POOL), prefix(RESOLVER)), as_group=GATEWAY),
+)
 PHONE = Peer(
-    10,
+    PeerNumber(10),
     "phone",
     b"",
     b"",
-    0,
-    PeerSpec((prefix("10.66.128.2/32"),), group=9, device_key=key("phone")),
+    DEFAULT_TENANT,
+    PeerSpec((prefix("10.66.128.2/32"),), group=PeerNumber(9), device_key=key("phone")),
 )
 TAKE_OVER = encode(Heartbeat(True, Claim.NEW_ADDRESS))
 
@@ -73,7 +81,7 @@ def test_only_the_revocations_of_hosts_go_to_agents(network: Network) -> None:
 
 def test_a_change_of_the_group_makes_its_members_report(network: Network) -> None:
     tables = network.service.consumer.tables
-    for peer in (tables.peers[1], tables.peers[3]):
+    for peer in (tables.peers[PeerNumber(1)], tables.peers[PeerNumber(3)]):
         report = HostReport("1.0", (), assignment(peer, tables).digest(), "")
         network.change(replace(peer, report=report))
     actions = network.change(replace(GROUP, name="access"))
@@ -82,7 +90,7 @@ def test_a_change_of_the_group_makes_its_members_report(network: Network) -> Non
 
 
 def test_a_claim_is_proposed_and_its_result_goes_to_all_members(network: Network) -> None:
-    assert told(network.send("a2", TAKE_OVER)) == [Propose(0, Hold(GROUP.number, 2, 1))]
+    assert told(network.send("a2", TAKE_OVER)) == [Propose(0, Hold(GROUP.number, PeerNumber(2), 1))]
     actions = network.change(mapped("a2", POOL, version=2), mapped("a2", RESOLVER, version=2))
     standings = {send.destination[0]: decode_holder_status(send.datagram) for send in sent(actions)}
     assert {to: standing.is_yours for to, standing in standings.items()} == {

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from support.builders.tables import SETTINGS, Network, enrolled, key, packed, server, told
 from wgmap.config import parse
+from wgmap.identifiers import DEFAULT_TENANT, NO_PEER
 from wgmap.protocol.joining import MESSAGE, Answer, Request, Status, decode, encode
 from wgmap_agent.config import Identity
 from wgmap_cluster.responder.actions import Action, Send
@@ -18,7 +19,15 @@ from wgmap_cluster.stream.messages import Lease, Propose, ProposeResult, Removed
 
 AT = "fd77:676d:6170::abc"
 ROW = Invitation(
-    "i1", "{host}", 0, PeerSpec(), (key("tunnel"),), (packed(AT),), 3600.0, 1, replaces=0
+    "i1",
+    "{host}",
+    DEFAULT_TENANT,
+    PeerSpec(),
+    (key("tunnel"),),
+    (packed(AT),),
+    3600.0,
+    1,
+    replaces=NO_PEER,
 )
 
 

@@ -25,6 +25,7 @@ from support.builders.tables import (
     unmapped,
 )
 from support.fakes.responder import map_register
+from wgmap.identifiers import PeerNumber, TenantId
 from wgmap.limits.token_bucket import MAX_DEBT_S
 from wgmap.lisp import wire
 from wgmap.lisp.codec import TYPE_MAP_NOTIFY, TYPE_MAP_REPLY, acknowledgement, encode
@@ -49,8 +50,8 @@ def address(number: int) -> str:
 
 def hosts(*numbers: int, tenant: int = 0) -> Iterator[Row]:
     for number in numbers:
-        yield enrolled(f"a{number}", tenant=tenant)
-        yield mapped(f"a{number}", address(number), rloc="192.0.2.1", tenant=tenant)
+        yield enrolled(f"a{number}", tenant=TenantId(tenant))
+        yield mapped(f"a{number}", address(number), rloc="192.0.2.1", tenant=TenantId(tenant))
 
 
 def router(name: str, endpoints: int = 8, version: int = 1) -> list[Row]:
@@ -364,14 +365,14 @@ def test_one_peer_cannot_fill_the_table_of_waiting_refreshes() -> None:
 
 
 def test_one_agent_cannot_evict_the_subscriptions_of_others() -> None:
-    subscriptions = Subscriptions(Quota(10, 1), max_per_subject=10, max_per_agent=4)
-    subscriptions.add(100, 1, 0.0, 10.0)
+    subscriptions = Subscriptions[int](Quota(10, 1), max_per_subject=10, max_per_agent=4)
+    subscriptions.add(100, PeerNumber(1), 0.0, 10.0)
     for subject in range(200, 300):
-        subscriptions.add(subject, 2, 0.0, 10.0)
+        subscriptions.add(subject, PeerNumber(2), 0.0, 10.0)
     assert subscriptions.subscribers(100, 1.0) == [1]
-    subscriptions.add(200, 2, 1.0, 30.0)
+    subscriptions.add(200, PeerNumber(2), 1.0, 30.0)
     subscriptions.sweep(20.0, 10)
-    subscriptions.add(300, 2, 20.0, 30.0)
+    subscriptions.add(300, PeerNumber(2), 20.0, 30.0)
     assert subscriptions.subjects() == [200, 300]
 
 
@@ -395,7 +396,7 @@ def test_an_agent_that_acknowledges_nothing_evicts_only_its_own_notifications(
 @pytest.mark.slow
 @pytest.mark.parametrize("tenant", [7, 0])
 def test_the_limits_allow_a_thousand_contacts_a_second_with_offline_hosts(
-    tenant: int,
+    tenant: TenantId,
 ) -> None:
     others = range(10, 1010)
     network = Network(*hosts(1, *others, tenant=tenant))

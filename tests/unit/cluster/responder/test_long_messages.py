@@ -3,6 +3,7 @@
 import pytest
 
 from support.builders.tables import Network, control, enrolled
+from wgmap.identifiers import TenantId
 from wgmap.lisp.messages import LISP_PORT
 from wgmap.protocol import devices, dns, parts
 from wgmap_cluster.responder.actions import Send
@@ -17,7 +18,9 @@ FIRST, LAST = parts.split(LONG)
 )
 def test_incomplete_messages_stay_within_their_reassembly_quota(hosts: int, share: int) -> None:
     hostile = [f"a{number}" for number in range(2, 2 + hosts)]
-    service = Network(enrolled("a1"), *(enrolled(name, tenant=7) for name in hostile)).service
+    service = Network(
+        enrolled("a1"), *(enrolled(name, tenant=TenantId(7)) for name in hostile)
+    ).service
     honest = control("a1"), LISP_PORT
     service.reassemble(FIRST, honest)
     for port in range(share + 100):

@@ -17,6 +17,7 @@ from support.builders.tables import (
     sent,
 )
 from wgmap.addresses import prefix_from_bytes
+from wgmap.identifiers import PeerId
 from wgmap.lisp.messages import Record
 from wgmap_cluster.responder.actions import Send
 from wgmap_cluster.state.rows import Mapping
@@ -49,7 +50,7 @@ def expected(rows: dict[str, Mapping], eid: str) -> list[Record] | None:
     first, *others = (row for row in rows.values() if row.peer == peer)
     keyless = (record(structs.replace(row, data_key=b"")) for row in others)
     records = replace(record(first), peer_name=f"a{peer}"), *keyless
-    return [replace(each, peer_id=peer) for each in records]
+    return [replace(each, peer_id=PeerId(peer)) for each in records]
 
 
 def _bytes_of(text: str) -> bytes:

@@ -26,6 +26,7 @@ from support.builders.tables import (
 )
 from support.builders.tables import told as tells
 from wgmap.addresses import prefix_from_bytes
+from wgmap.identifiers import PeerNumber, TenantId
 from wgmap.lisp.codec import decode, encode
 from wgmap.lisp.messages import BEGINS, NOTIFIES, Eid, MapNotify, MapNotifyAck, MapRequest
 from wgmap.lisp.messages import Action as MapReplyAction
@@ -341,13 +342,13 @@ def test_an_agent_with_a_negative_answer_is_notified_when_the_eid_is_registered(
 
 
 def test_negative_subscriptions_are_per_tenant_and_evict_none_of_other_agents() -> None:
-    other = enrolled("a7", "10.66.0.0/16", tenant=7)
+    other = enrolled("a7", "10.66.0.0/16", tenant=TenantId(7))
     network = Network(*THREE, enrolled("a4"), other)
     network.ask("a3", "10.66.4.1/32")
     for count in range(5000):
         network.now += 0.001
         network.ask("a1", f"10.66.{100 + count % 100}.{count // 100}/32")
-    assert told(network.change(mapped("a7", "10.66.4.1/32", tenant=7)), "a3") == []
+    assert told(network.change(mapped("a7", "10.66.4.1/32", tenant=TenantId(7))), "a3") == []
     (push,) = told(network.change(mapped("a4", "10.66.4.1/32")), "a3")
     assert prefixes(push) == {"10.66.4.1/32"}
 
@@ -620,7 +621,7 @@ def test_the_subscription_table_grows_with_the_fleet_and_an_eviction_is_reported
     def subscribe(name: str, count: int) -> None:
         for subject in range(100, 100 + count):
             network.service._notifier.subscribe(
-                subject, enrolled(name), UNRESTRICTED, 60, network.now
+                PeerNumber(subject), enrolled(name), UNRESTRICTED, 60, network.now
             )
 
     def report(after_s: float = 1.0) -> list[int]:
@@ -653,7 +654,7 @@ def test_a_plain_client_is_asked_to_look_a_revoked_peer_up_again() -> None:
 def test_a_plain_client_looks_a_moved_peer_up_again_and_learns_nothing_of_its_tenant() -> None:
     network = Network(*THREE, enrolled("a5"), mapped("a5", "10.66.5.0/24", plain=True))
     network.ask("a5", "10.66.2.1/32")
-    moved = enrolled("a2", tenant=7), mapped("a2", "10.66.2.9/32", tenant=7)
+    moved = enrolled("a2", tenant=TenantId(7)), mapped("a2", "10.66.2.9/32", tenant=TenantId(7))
     (send,) = sent(network.change(unmapped("10.66.2.1/32"), *moved))
     smr = decode(send.datagram)
     assert isinstance(smr, MapRequest)
@@ -666,8 +667,10 @@ def test_a_subscription_does_not_reach_into_another_tenant(moved: str) -> None:
     network.acknowledge(network.ask("a1", "10.66.2.1/32"))
     lost = [unmapped(where) for where in ("10.66.1.1/32", "fd66::1/128", "10.66.2.1/32")]
     tenant = 7 if moved == "a2" else 0
-    back = mapped("a2", "10.66.2.9/32", tenant=tenant)
-    assert not sent(network.change(*lost, enrolled(moved, tenant=7), back) + network.tick(5))
+    back = mapped("a2", "10.66.2.9/32", tenant=TenantId(tenant))
+    assert not sent(
+        network.change(*lost, enrolled(moved, tenant=TenantId(7)), back) + network.tick(5)
+    )
 
 
 def test_a_notification_about_a_deleted_peer_is_not_repeated() -> None:
@@ -688,7 +691,7 @@ def test_all_agents_of_a_large_network_may_know_one_peer() -> None:
     agent = enrolled("a1")
     for number in range(100, 140_100):
         asking = structs.replace(agent, number=number)
-        network.service._notifier.subscribe(2, asking, UNRESTRICTED, 60, network.now)
+        network.service._notifier.subscribe(PeerNumber(2), asking, UNRESTRICTED, 60, network.now)
     assert network.service._notifier.gauges(network.now)["subscriptions.evicted"] == 0
 
 
@@ -765,8 +768,8 @@ def test_a_renamed_peer_keeps_its_subscribers_and_its_subscriptions() -> None:
 
 
 def test_the_overlay_of_a_tenant_decides_which_addresses_are_forwarded_natively() -> None:
-    other = Tenant(7, (prefix("172.16.0.0/12"),))
-    network = Network(*THREE, enrolled("a7", "172.16.0.0/12", tenant=7), other)
+    other = Tenant(TenantId(7), (prefix("172.16.0.0/12"),))
+    network = Network(*THREE, enrolled("a7", "172.16.0.0/12", tenant=TenantId(7)), other)
     (inside,) = replies(network.ask("a7", "172.16.9.9/32", tenant=7))
     (outside,) = replies(network.ask("a7", "10.66.2.1/32", tenant=7))
     actions = [reply.records[0].action for reply in (inside, outside)]

@@ -20,6 +20,7 @@ from bench.support.fake_replica import Responder, fill, listening
 from support.builders.tables import CLUSTER, Network, enrolled, key, mapped, packed, request
 from support.fakes.responder import map_register
 from support.waiting import TIMEOUT_S
+from wgmap.identifiers import PeerNumber
 from wgmap.lisp.codec import decode, encode
 from wgmap.lisp.messages import MapNotify, MapNotifyAck, MapReply
 from wgmap_cluster.responder import runner
@@ -211,7 +212,10 @@ async def _registered(rig: Rig, agent: Agent) -> None:
     assert isinstance(asked.command, Register)
     assert rig.link
     rig.link.send(
-        Frame(6, (mapped("a1", "10.66.1.1/32", version=7), Registration(1, 0, b"", 0.0, 60))),
+        Frame(
+            6,
+            (mapped("a1", "10.66.1.1/32", version=7), Registration(PeerNumber(1), 0, b"", 0.0, 60)),
+        ),
         ProposeResult(asked.number, True),
     )
     answer = decode(await agent.receive())

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from support.builders import tables
 from support.builders.tables import Network, control, key, mapped, notifies, prefix, replies, sent
 from support.fakes.responder import map_register
+from wgmap.identifiers import DEFAULT_TENANT, PeerNumber, TenantId
 from wgmap.lisp.codec import decode, encode
 from wgmap.lisp.messages import MapRegister
 from wgmap.protocol import devices, parts, trust
@@ -31,13 +32,20 @@ def signed(name: str, *prefixes: str, group: int = 0) -> Peer:
 PAIR = (
     signed("a1", "10.66.0.1/32"),
     mapped("a1", "10.66.0.1/32"),
-    Proof(1, b"first"),
+    Proof(PeerNumber(1), b"first"),
     signed("a2", "10.66.0.2/32", "fd66::2/128", group=50),
     mapped("a2", "10.66.0.2/32"),
     mapped("a2", "fd66::2/128"),
-    Proof(2, b"second"),
+    Proof(PeerNumber(2), b"second"),
 )
-GATEWAY = Peer(50, "g", b"", b"", 0, PeerSpec((prefix(POOL),), as_group=GroupSpec(b"", key("g"))))
+GATEWAY = Peer(
+    PeerNumber(50),
+    "g",
+    b"",
+    b"",
+    DEFAULT_TENANT,
+    PeerSpec((prefix(POOL),), as_group=GroupSpec(b"", key("g"))),
+)
 
 
 @pytest.mark.parametrize("address", ["fd66::2", "10.66.128.9"], ids=["host", "group's holder"])
@@ -53,7 +61,7 @@ def test_both_ends_of_a_contact_get_the_proof_in_the_first_record(address: str) 
 def test_a_new_proof_is_notified_without_a_new_version(is_snapshot: bool) -> None:
     network = Network(*PAIR)
     network.acknowledge(network.ask("a1", "10.66.0.2"))
-    new = Proof(2, b"renewed")
+    new = Proof(PeerNumber(2), b"renewed")
     actions = network.copy(9, tables.CLUSTER, *PAIR, new) if is_snapshot else network.change(new)
     actions += network.tick(0.1)
     told = {(to, notify.records[0].proof) for to, notify in notifies(actions)}
@@ -71,8 +79,10 @@ def test_a_contact_by_name_gets_the_certificate_and_the_proof() -> None:
 
 
 def test_a_gateway_gets_the_certificate_of_a_device() -> None:
-    spec = PeerSpec((prefix("10.66.128.9/32"),), group=50, device_key=key("d"), certificate=b"d")
-    network = Network(*PAIR, GATEWAY, Peer(9, "phone", b"", b"", 0, spec))
+    spec = PeerSpec(
+        (prefix("10.66.128.9/32"),), group=PeerNumber(50), device_key=key("d"), certificate=b"d"
+    )
+    network = Network(*PAIR, GATEWAY, Peer(PeerNumber(9), "phone", b"", b"", DEFAULT_TENANT, spec))
     [send] = sent(network.send("a2", devices.encode(devices.DeviceQuery(key("d")))))
     device = devices.Device("phone", spec.prefixes, "", b"d")
     assert devices.decode_to_gateway(send.datagram) == devices.DeviceAnswer(1, key("d"), device)
@@ -116,13 +126,19 @@ def dual_stack_host(number: int, tenant: int) -> list[Row]:
     credentials = trust.Credentials(certificate.holder, secret, trust.sign(secret, certificate))
     proof = trust.Trust(credentials, secret).prove(key(f"a{number}"))
     locators = Locator(b"ipv4", 1, 1, 1, b"home"), Locator(4 * b"ipv6", 1, 1, 1)
-    mappings = (mapped(f"a{number}", address, tenant=tenant) for address in addresses)
-    return [peer, Proof(number, proof), *(replace(row, locators=locators) for row in mappings)]
+    mappings = (mapped(f"a{number}", address, tenant=TenantId(tenant)) for address in addresses)
+    return [
+        peer,
+        Proof(PeerNumber(number), proof),
+        *(replace(row, locators=locators) for row in mappings),
+    ]
 
 
 def test_the_records_of_a_signed_dual_stack_peer_fit_one_packet() -> None:
     settings = dataclasses.replace(tables.SETTINGS, relay=PublicKey(key("relay")))
-    network = Network(Tenant(7), *dual_stack_host(1, 7), *dual_stack_host(2, 7), settings=settings)
+    network = Network(
+        Tenant(TenantId(7)), *dual_stack_host(1, 7), *dual_stack_host(2, 7), settings=settings
+    )
     actions = network.ask("a1", "10.66.0.2", tenant=7)
     [reply] = replies(actions)
     assert [len(record.locators) for record in reply.records] == [3, 1]  # with the relay

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from support.builders.lisp_values import peer_names
 from support.builders.tables import record
 from wgmap.addresses import prefix_to_bytes
+from wgmap.identifiers import PeerId
 from wgmap.lisp.records import encode_record, read_record
 from wgmap.lisp.wire import Reader
 from wgmap_cluster.responder.answers import encode_mapping, join_records
@@ -50,8 +51,8 @@ def test_a_record_is_encoded_exactly_as_by_the_codec(
     mapping: Mapping, peer: tuple[int, str]
 ) -> None:
     peer_id, name = peer
-    expected = encode_record(replace(record(mapping), peer_id=peer_id, peer_name=name))
-    assert encode_mapping(mapping, peer_id=peer_id, peer_name=name) == expected
+    expected = encode_record(replace(record(mapping), peer_id=PeerId(peer_id), peer_name=name))
+    assert encode_mapping(mapping, peer_id=PeerId(peer_id), peer_name=name) == expected
 
 
 @given(mappings)

@@ -12,6 +12,7 @@ from support.builders.state_machine import ORIGIN, Driver, enrol, key, prefix
 from support.fakes.responder import map_register
 from support.sim.registering import OUTER, Registering, agent, with_proofs
 from wgmap.addresses import Endpoint
+from wgmap.identifiers import DEFAULT_TENANT, PeerNumber
 from wgmap_cluster.responder import registrations
 from wgmap_cluster.responder.registrations import RenewalCache
 from wgmap_cluster.state.commands import Command, Expire, Renew, Revoke, SetPeer, SetTenant
@@ -71,7 +72,7 @@ class Pair:
 
 def setting(new_name: str = "a1", **values: Any) -> SetPeer:
     spec = replace(PeerSpec(tuple(map(prefix, ENROLLED))), **values)
-    return SetPeer(1, new_name, key(1), spec, ORIGIN)
+    return SetPeer(PeerNumber(1), new_name, key(1), spec, ORIGIN)
 
 
 COMMANDS: list[Command] = [
@@ -82,11 +83,11 @@ COMMANDS: list[Command] = [
     setting(prefixes=(prefix(ENROLLED[0]),)),
     setting(prefixes=tuple(map(prefix, ENROLLED))),
     setting(new_name="b1"),
-    SetTenant(0, ORIGIN, early_packets=False),
+    SetTenant(DEFAULT_TENANT, ORIGIN, early_packets=False),
     Revoke("a1", ORIGIN),
     Expire(100.0),
-    Renew((1,)),
-    Expire(1e6, (1,)),
+    Renew((PeerNumber(1),)),
+    Expire(1e6, (PeerNumber(1),)),
 ]
 REGISTERS = [
     map_register(nonce, *where, at=at, ttl=ttl)
@@ -109,7 +110,7 @@ steps = st.one_of(
 # The operator withdraws the permission, and the peer moves.
 @example([COMMANDS[2], ELSEWHERE, COMMANDS[3]])
 # The virtual network is configured to have no early packets.
-@example([True, SetTenant(0, ORIGIN, early_packets=False)])
+@example([True, SetTenant(DEFAULT_TENANT, ORIGIN, early_packets=False)])
 @settings(max_examples=150, deadline=None)
 @given(st.lists(steps, max_size=12))
 def test_cached_and_parsed_registrations_give_the_same_answers_and_counters(

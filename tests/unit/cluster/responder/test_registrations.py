@@ -11,6 +11,7 @@ from support.builders.state_machine import register as registers
 from support.fakes.responder import map_register
 from support.sim.registering import A1, HOME, OUTER, Registering, agent, with_proofs
 from wgmap.addresses import Endpoint
+from wgmap.identifiers import DEFAULT_TENANT, PeerNumber, TenantId
 from wgmap.lisp.auth import sign, verify
 from wgmap.lisp.codec import decode, encode
 from wgmap.lisp.messages import (
@@ -85,7 +86,7 @@ def test_a_registration_is_acknowledged_with_the_accepted_records(server: Regist
 
 def test_the_acknowledgement_says_whether_early_packets_are_allowed(server: Registering) -> None:
     for early in (True, False, True):
-        server.apply(SetTenant(0, ORIGIN, early_packets=early))
+        server.apply(SetTenant(DEFAULT_TENANT, ORIGIN, early_packets=early))
         notify = server.register(register(7, "10.66.1.0/24"))
         assert [record.early for record in notify.records] == [early]
 
@@ -149,7 +150,7 @@ def test_an_unchanged_registration_needs_no_log_entry_and_counts_as_a_renewal(
         assert server.register(datagram) == first
     assert len(server.driver.log) == entries
     server.tick(RENEW_INTERVAL_S)
-    assert server.proposed[-1].command == Renew((1,)), "once"
+    assert server.proposed[-1].command == Renew((PeerNumber(1),)), "once"
     assert seen(server) == HALF_TTL_S
     server.lease(0.0)
     assert server.send(datagram) == []
@@ -157,7 +158,7 @@ def test_an_unchanged_registration_needs_no_log_entry_and_counts_as_a_renewal(
 
 
 def seen(server: Registering) -> float:
-    row = server.driver.machine.state.registrations[1]
+    row = server.driver.machine.state.registrations[PeerNumber(1)]
     assert isinstance(row, Registration)
     return row.seen
 
@@ -180,7 +181,7 @@ def test_a_renewal_is_proposed_again_until_the_log_commits_it(
     server.service.on_replica_detached()
     server.service.on_replica_attached(server.now)
     server.tick(RENEW_INTERVAL_S)
-    assert [asked.command for asked in server.held] == 3 * [Renew((1,))]
+    assert [asked.command for asked in server.held] == 3 * [Renew((PeerNumber(1),))]
     server.end(server.held[-1])
     assert seen(server) == HALF_TTL_S
 
@@ -204,7 +205,7 @@ def test_a_cloned_agent_is_reported_to_the_replica(server: Registering) -> None:
     message = decode(register(9, "10.66.1.0/24"))
     assert isinstance(message, MapRegister)
     assert server.send(encode(replace(message, xtr=SyncToken(UNKNOWN, 0, CLONED).xtr())))
-    assert server.cloned == [Cloned(1, OUTER.packed)]
+    assert server.cloned == [Cloned(PeerNumber(1), OUTER.packed)]
 
 
 def test_one_peer_cannot_flood_the_audit_trail_with_clone_reports(server: Registering) -> None:
@@ -223,7 +224,7 @@ def test_one_peer_cannot_flood_the_audit_trail_with_clone_reports(server: Regist
 def test_an_expired_mapping_is_restored_by_an_identical_registration(server: Registering) -> None:
     datagram = register(5, "10.66.1.0/24", ttl=1)
     server.register(datagram)
-    server.apply(Expire(1000.0, (1,)))
+    server.apply(Expire(1000.0, (PeerNumber(1),)))
     assert mappings(server) == []
     assert server.register(datagram).records[0].version == 2
     assert mappings(server) == ["10.66.1.0/24"]
@@ -262,7 +263,7 @@ OWN = Locator(OUTER, 51820, control_key(9))
 OTHER_KEY = Locator(OUTER, 51821, control_key(8))
 GUESSED = Proof(HOME, bytes(8), bytes(8))
 IN_OTHER_TENANT = encode(
-    MapRegister(1, (Record(Eid(ipaddress.ip_network("10.66.1.0/24"), 3), (OWN,)),))
+    MapRegister(1, (Record(Eid(ipaddress.ip_network("10.66.1.0/24"), TenantId(3)), (OWN,)),))
 )
 
 
@@ -412,7 +413,7 @@ def test_a_plain_lisp_client_signs_its_registration_and_gets_a_signed_answer(
     address = ipaddress.ip_address(PLAIN[0]).packed
     oor = NewPeer(
         "oor",
-        0,
+        DEFAULT_TENANT,
         PeerSpec(
             (prefix("10.66.5.0/24"),),
             allowed_endpoints=(prefix(f"{OUTER}/32"),),

@@ -18,6 +18,7 @@ from support.builders.tables import (
     unmapped,
 )
 from support.fakes.responder import map_register
+from wgmap.identifiers import PackedPrefix, PeerNumber, TenantId
 from wgmap.lisp import codec
 from wgmap.lisp.messages import MapRegister
 from wgmap.lisp.sync_token import NOTHING_HELD, OF_REGISTRATION, UNKNOWN, SyncToken
@@ -68,7 +69,7 @@ def test_only_a_new_report_about_the_current_settings_is_written() -> None:
     assert commit(network) == 1
     assert ask(network, first.assignment.digest()).is_recorded
     assert commit(network) == 0
-    assert network.service.consumer.tables.peers[1].revision == 1
+    assert network.service.consumer.tables.peers[PeerNumber(1)].revision == 1
 
 
 def test_a_server_without_a_lease_sends_no_assignment() -> None:
@@ -83,7 +84,7 @@ def test_a_server_without_a_lease_sends_no_assignment() -> None:
         Report(0, "1.0\x1b[2J"),
         Report(0, "1" * 33),
         Report(0, "1.0", refusal="one\ntwo"),
-        Report(0, "1.0", routes=(bytes((8, 10, 0, 0, 1)),)),
+        Report(0, "1.0", routes=(PackedPrefix(bytes((8, 10, 0, 0, 1))),)),
         Report(0, "1.0", routes=(prefix("10.0.0.0/8"),) * 17),
     ],
 )
@@ -120,15 +121,19 @@ def test_an_agent_whose_key_was_enrolled_again_is_asked_to_report() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("changed", [Tenant(1, domain="acme"), Tenant(1, name="acme")])
+@pytest.mark.parametrize(
+    "changed", [Tenant(TenantId(1), domain="acme"), Tenant(TenantId(1), name="acme")]
+)
 def test_notices_of_a_tenants_new_settings_are_paced_and_stay_in_the_tenant(
     changed: Tenant,
 ) -> None:
     rate, burst = BROADCAST_RATE
     count = burst + int(rate)
-    network = Network(Tenant(1), Tenant(2))
-    rows = [enrolled(f"a{number}", tenant=1) for number in range(256, 256 + count)]
-    network.change(*(up_to_date(network, row) for row in (*rows, enrolled("a1", tenant=2))))
+    network = Network(Tenant(TenantId(1)), Tenant(TenantId(2)))
+    rows = [enrolled(f"a{number}", tenant=TenantId(1)) for number in range(256, 256 + count)]
+    network.change(
+        *(up_to_date(network, row) for row in (*rows, enrolled("a1", tenant=TenantId(2))))
+    )
     early = messages(network.change(changed) + network.tick(0.5))
     assert burst <= len(early) < count
     asked = {address for address, _ in early + messages(network.tick(1.0))}
@@ -145,10 +150,12 @@ def test_a_suspended_agent_learns_only_of_its_suspension() -> None:
 
 
 def test_a_moved_agent_gets_no_more_notifications_from_its_former_tenant() -> None:
-    network = Network(Tenant(1), enrolled("a1"), enrolled("a2"), mapped("a2", "10.66.2.0/24"))
+    network = Network(
+        Tenant(TenantId(1)), enrolled("a1"), enrolled("a2"), mapped("a2", "10.66.2.0/24")
+    )
     network.ask("a1", "10.66.2.1/32", "10.66.3.1/32", nonce=NONCE & 0xFF)
     assert sent(network.change(mapped("a2", "10.66.2.0/24", version=2))), "it is not acknowledged"
-    actions = network.change(enrolled("a1", tenant=1))
+    actions = network.change(enrolled("a1", tenant=TenantId(1)))
     actions += network.change(enrolled("a3"), mapped("a3", "10.66.3.0/24"))
-    actions += network.change(unmapped("10.66.2.0/24"), enrolled("a2", tenant=1))
+    actions += network.change(unmapped("10.66.2.0/24"), enrolled("a2", tenant=TenantId(1)))
     assert sent(actions + network.tick(60.0)) == []

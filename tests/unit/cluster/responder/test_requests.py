@@ -25,6 +25,7 @@ from support.builders.tables import (
     server,
 )
 from wgmap.addresses import IPNetwork
+from wgmap.identifiers import TenantId
 from wgmap.lisp.codec import TYPE_MAP_NOTIFY, TYPE_MAP_REPLY, decode, encode
 from wgmap.lisp.messages import (
     Action,
@@ -83,11 +84,13 @@ def test_an_unknown_or_revoked_source_gets_no_answer() -> None:
 
 
 def test_a_request_must_name_the_tenant_of_its_sender() -> None:
-    network = Network(*TWO, enrolled("a4", tenant=7), mapped("a4", "10.66.2.1/32", tenant=7))
+    network = Network(
+        *TWO, enrolled("a4", tenant=TenantId(7)), mapped("a4", "10.66.2.1/32", tenant=TenantId(7))
+    )
     assert network.ask("a1", "10.66.2.1/32", tenant=7) == []
     assert network.service.counters["rejected.foreign_tenant"] == 1
     reply = only_reply(network.ask("a4", "10.66.2.1/32", tenant=7))
-    assert reply.records[0].eid == Eid(net("10.66.2.1/32"), 7)
+    assert reply.records[0].eid == Eid(net("10.66.2.1/32"), TenantId(7))
     assert reply.records[0].locators[0].key == key("a4")
 
 

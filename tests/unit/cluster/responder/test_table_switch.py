@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from support.builders.tables import CLUSTER, Network, enrolled, mapped, notifies, revocation
+from wgmap.identifiers import DEFAULT_TENANT
 from wgmap_cluster.responder.stream_consumer import CHUNK_SIZE, StreamConsumer
 from wgmap_cluster.responder.tables import Tables
 from wgmap_cluster.state.rows import Peer, Row
@@ -123,8 +124,13 @@ def test_freeing_rows_in_chunks_empties_every_index() -> None:
     former = tables()
     while former.free_rows(CHUNK_SIZE):
         pass
-    assert [*former.names[0], *former.keys, *former.addresses, *former.peer_mappings] == []
-    assert len(former.space(0, 4)) == 0
+    assert [
+        *former.names[DEFAULT_TENANT],
+        *former.keys,
+        *former.addresses,
+        *former.peer_mappings,
+    ] == []
+    assert len(former.space(DEFAULT_TENANT, 4)) == 0
 
 
 def steps(count: int) -> int:

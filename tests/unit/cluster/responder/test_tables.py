@@ -22,6 +22,7 @@ from support.builders.tables import (
     unmapped,
 )
 from wgmap.addresses import prefix_from_bytes
+from wgmap.identifiers import DEFAULT_TENANT, PackedPrefix, PeerNumber, TenantId
 from wgmap_cluster.responder.actions import Action
 from wgmap_cluster.responder.lookups import MAX_REFRESHES
 from wgmap_cluster.responder.shares import Quota
@@ -39,18 +40,18 @@ prefixes = st.builds(
     ),
     st.integers(0, 31),
     st.integers(27, 32),
-).map(lambda p: bytes((p[0],)) + p[1:])
+)
 owned = st.lists(st.tuples(prefixes, st.integers(1, 3)), max_size=12)
 
 
-def _tables(rows: list[tuple[bytes, int]]) -> Tables:
+def _tables(rows: list[tuple[PackedPrefix, int]]) -> Tables:
     tables = Tables()
     owner = dict(rows)
     for peer in set(owner.values()):
         prefixes = tuple(where for where in owner if owner[where] == peer)
         tables.put(replace(enrolled(f"a{peer}"), spec=PeerSpec(prefixes)))
     for where, peer in rows:
-        tables.put(Mapping(0, where, peer, b"", (), 60, 1))
+        tables.put(Mapping(DEFAULT_TENANT, where, PeerNumber(peer), b"", (), 60, 1))
     return tables
 
 
@@ -64,15 +65,15 @@ def _covers(wide: bytes, address: bytes) -> bool:
 
 @given(owned, st.integers(0, 31), st.booleans())
 def test_longest_match_subprefixes_and_free_prefixes_agree_with_a_simple_model(
-    rows: list[tuple[bytes, int]], last: int, high: bool
+    rows: list[tuple[PackedPrefix, int]], last: int, high: bool
 ) -> None:
     tables = _tables(rows)
-    space = tables.space(0, 4)
+    space = tables.space(DEFAULT_TENANT, 4)
     owner = dict(rows)
     address = (last << 5 if high else last).to_bytes(4)
     holding = [p for p in owner if _covers(p, address)]
     best = max(holding, key=lambda p: p[0], default=None)
-    found = tables.find_mapping((0, host(address)))
+    found = tables.find_mapping((DEFAULT_TENANT, host(address)))
     assert _prefix_of(found) == best
     if found is None or best is None:
         empty = prefix_from_bytes(space.largest_free_prefix(address, 0))
@@ -82,7 +83,9 @@ def test_longest_match_subprefixes_and_free_prefixes_agree_with_a_simple_model(
             assert any(wider.overlaps(prefix_from_bytes(p)) for p in owner)
         return
     foreign = {p for p in owner if owner[p] != owner[best] and p[0] > best[0]}
-    part = prefix_from_bytes(space.largest_free_prefix(address, best[0], (owner[best],)))
+    part = prefix_from_bytes(
+        space.largest_free_prefix(address, best[0], (PeerNumber(owner[best]),))
+    )
     assert ipaddress.ip_address(address) in part
     assert part.prefixlen >= best[0]
     inside = [p for p in foreign if prefix_from_bytes(p).subnet_of(prefix_from_bytes(best))]  # type: ignore[arg-type]
@@ -99,29 +102,33 @@ def test_longest_match_subprefixes_and_free_prefixes_agree_with_a_simple_model(
 
 @given(owned, st.lists(st.integers(0, 11), max_size=6))
 def test_covering_mappings_come_narrowest_first_and_removal_leaves_no_trace(
-    rows: list[tuple[bytes, int]], removed: list[int]
+    rows: list[tuple[PackedPrefix, int]], removed: list[int]
 ) -> None:
     tables = _tables(rows)
     owner = dict(rows)
     for where in {rows[n][0] for n in removed if n < len(rows)}:
-        tables.put(tombstone(tables.mappings[0, where]))
+        tables.put(tombstone(tables.mappings[DEFAULT_TENANT, where]))
         del owner[where]
     for where in owner:
         network = prefix_from_bytes(where)
         wider = [p for p in owner if p != where and network.subnet_of(prefix_from_bytes(p))]  # type: ignore[arg-type]
-        around = [_prefix_of(mapping) for mapping in tables.covering_mappings((0, where))]
+        around = [
+            _prefix_of(mapping) for mapping in tables.covering_mappings((DEFAULT_TENANT, where))
+        ]
         assert around == sorted(wider, key=lambda p: -p[0])
     wide = [where for where in owner if where[0] < 32]
-    assert len(tables.space(0, 4)) == len(dict(rows)) + len(wide), "enrolled, and in the trie"
+    assert len(tables.space(DEFAULT_TENANT, 4)) == len(dict(rows)) + len(wide), (
+        "enrolled, and in the trie"
+    )
 
 
 def test_address_families_and_tenants_have_separate_address_spaces() -> None:
     tables = Tables()
-    for row in (mapped("a1", "0.0.0.0/0"), mapped("a2", "::/0", tenant=3)):
+    for row in (mapped("a1", "0.0.0.0/0"), mapped("a2", "::/0", tenant=TenantId(3))):
         tables.put(row)
-    assert tables.find_mapping((0, host(bytes(16)))) is None
-    assert tables.find_mapping((3, host(bytes(4)))) is None
-    found = tables.find_mapping((3, host(bytes(16))))
+    assert tables.find_mapping((DEFAULT_TENANT, host(bytes(16)))) is None
+    assert tables.find_mapping((TenantId(3), host(bytes(4)))) is None
+    found = tables.find_mapping((TenantId(3), host(bytes(16))))
     assert found is not None
     assert found.peer == 2
 
@@ -130,8 +137,8 @@ def test_a_mapping_that_changes_its_peer_leaves_the_former_one() -> None:
     tables = Tables()
     tables.put(mapped("a1", "10.66.1.0/24"))
     tables.put(mapped("a2", "10.66.1.0/24"))
-    assert list(tables.mappings_of(1)) == []
-    assert [mapping.peer for mapping in tables.mappings_of(2)] == [2]
+    assert list(tables.mappings_of(PeerNumber(1))) == []
+    assert [mapping.peer for mapping in tables.mappings_of(PeerNumber(2))] == [2]
     tables.put(unmapped("10.66.1.0/24"))
     tables.put(unmapped("10.66.1.0/24"))
     assert not tables.peer_mappings
@@ -139,13 +146,13 @@ def test_a_mapping_that_changes_its_peer_leaves_the_former_one() -> None:
 
 def test_a_tenant_may_have_an_overlay_of_its_own() -> None:
     tables = Tables()
-    own = Tenant(7, (prefix("172.16.0.0/12"),))
-    for row in (CLUSTER, own, Tenant(8, (), 5)):
+    own = Tenant(TenantId(7), (prefix("172.16.0.0/12"),))
+    for row in (CLUSTER, own, Tenant(TenantId(8), (), 5)):
         tables.put(row)
-    assert tables.overlay(7) == own.overlay
-    assert tables.overlay(0) == tables.overlay(8) == CLUSTER.overlay
+    assert tables.overlay(TenantId(7)) == own.overlay
+    assert tables.overlay(DEFAULT_TENANT) == tables.overlay(TenantId(8)) == CLUSTER.overlay
     tables.put(tombstone(own))
-    assert tables.overlay(7) == CLUSTER.overlay
+    assert tables.overlay(TenantId(7)) == CLUSTER.overlay
 
 
 def test_an_address_that_was_enrolled_again_belongs_to_the_new_peer() -> None:
@@ -305,17 +312,17 @@ def test_a_requester_that_is_revoked_while_it_waits_gets_nothing() -> None:
 
 
 def test_a_full_subscription_table_evicts_the_oldest_and_counts_the_eviction() -> None:
-    subscriptions = Subscriptions(Quota(5, 1), max_per_subject=3)
+    subscriptions = Subscriptions[int](Quota(5, 1), max_per_subject=3)
     first = 8
     other = 9
     for agent in range(1, 5):
-        subscriptions.add(first, agent, 0.0, 10.0)
+        subscriptions.add(first, PeerNumber(agent), 0.0, 10.0)
     assert subscriptions.subscribers(first, 1.0) == [2, 3, 4]
     for agent in range(1, 4):
-        subscriptions.add(other, agent, 1.0, 20.0)
+        subscriptions.add(other, PeerNumber(agent), 1.0, 20.0)
     assert (len(subscriptions), subscriptions.evicted) == (5, 2)
     assert subscriptions.subscribers(first, 1.0) == [3, 4]
-    subscriptions.add(first, 3, 2.0, 30.0)  # renewed: it is the youngest now
+    subscriptions.add(first, PeerNumber(3), 2.0, 30.0)  # renewed: it is the youngest now
     subscriptions.sweep(15.0, 10)
     assert subscriptions.subscribers(first, 15.0) == [3]
     assert subscriptions.subscribers(other, 25.0) == []

@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from support.builders.state_machine import ORIGIN, Driver, enrol, new, set_tenant
+from wgmap.identifiers import TenantId
 from wgmap_cluster.state import audit
 from wgmap_cluster.state.commands import (
     DeletePeer,
@@ -16,8 +17,8 @@ from wgmap_cluster.state.commands import (
 )
 from wgmap_cluster.state.rows import Author
 
-ACME = 1
-OTHER = 2
+ACME = TenantId(1)
+OTHER = TenantId(2)
 SHARE = 6
 TENANT = replace(ORIGIN, author=Author.TENANT)
 ACTION = Note("note", "", "", TENANT, ACME)
@@ -110,8 +111,8 @@ def test_a_flood_of_clone_reports_evicts_no_audit_row_of_another_tenant_or_autho
 
 def test_a_tenant_sees_no_clones_of_a_deleted_one_with_its_number(driver: Driver) -> None:
     driver.done(set_tenant(7))
-    driver.done(Note(audit.CLONED, "former", "", ORIGIN, 7))
-    driver.done(DeleteTenant(7, ORIGIN))
+    driver.done(Note(audit.CLONED, "former", "", ORIGIN, TenantId(7)))
+    driver.done(DeleteTenant(TenantId(7), ORIGIN))
     driver.done(set_tenant(7))
-    driver.done(Note(audit.CLONED, "own", "", ORIGIN, 7))
-    assert list(audit.clones(driver.machine.state, tenant=7)) == [(7, "own")]
+    driver.done(Note(audit.CLONED, "own", "", ORIGIN, TenantId(7)))
+    assert list(audit.clones(driver.machine.state, tenant=TenantId(7))) == [(7, "own")]

@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from support.builders.state_machine import Driver, enrol, load_snapshot, register
+from wgmap.identifiers import DEFAULT_TENANT, PackedPrefix, PeerNumber, TenantId
 from wgmap_cluster.state.machine import Changes, ChangeSet, Machine
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import (
@@ -23,7 +24,7 @@ from wgmap_cluster.state.rows import (
 )
 from wgmap_cluster.state.state import State
 
-ROWS = [Tenant(number) for number in range(10)]
+ROWS = [Tenant(TenantId(number)) for number in range(10)]
 
 
 def read(changes: Changes, index: int, most: int = 1) -> tuple[int, Sequence[Row]] | None:
@@ -94,9 +95,15 @@ def test_a_table_scan_during_a_restore_finds_the_mappings_of_peers_not_yet_resto
     rows: list[Row] = [replace(state.cluster, restoring=b"digest")]
     for number in (1, 2):
         address = number.to_bytes(4)
-        rows += [Peer(number, f"p{number}", b"", address, 0, PeerSpec())] * (number <= peers)
-        rows.append(Registration(number, 1, b"", 0.0, 1))
-        rows.append(Mapping(0, b"\x20" + address, number, b"", (), 1, 1))
+        rows += [
+            Peer(PeerNumber(number), f"p{number}", b"", address, DEFAULT_TENANT, PeerSpec())
+        ] * (number <= peers)
+        rows.append(Registration(PeerNumber(number), 1, b"", 0.0, 1))
+        rows.append(
+            Mapping(
+                DEFAULT_TENANT, PackedPrefix(b"\x20" + address), PeerNumber(number), b"", (), 1, 1
+            )
+        )
     for row in rows:
         state.put(row)
     walked = [row for chunk in state.walk(TABLES, 256) for row in chunk]
@@ -108,9 +115,13 @@ def test_a_paused_table_scan_holds_no_copy_of_a_large_table() -> None:
     count = 5000
     for number in range(1, count + 1):
         address = number.to_bytes(4)
-        state.put(Peer(number, f"p{number}", b"", address, 0, PeerSpec()))
-        state.put(Registration(number, 1, b"", 0.0, 1))
-        state.put(Mapping(0, b"\x20" + address, number, b"", (), 1, 1))
+        state.put(Peer(PeerNumber(number), f"p{number}", b"", address, DEFAULT_TENANT, PeerSpec()))
+        state.put(Registration(PeerNumber(number), 1, b"", 0.0, 1))
+        state.put(
+            Mapping(
+                DEFAULT_TENANT, PackedPrefix(b"\x20" + address), PeerNumber(number), b"", (), 1, 1
+            )
+        )
     walks = [state.walk([kind], 1) for kind in (Peer, Registration, Mapping)]
     tracemalloc.start()
     for walk in walks:

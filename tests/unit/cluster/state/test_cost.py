@@ -32,6 +32,7 @@ from support.builders.state_machine import (
     set_peer,
     set_tenant,
 )
+from wgmap.identifiers import DEFAULT_TENANT, PeerNumber, TenantId
 from wgmap_cluster.state import audit, cluster_keys, commands, invitations, peers, quota, rules
 from wgmap_cluster.state.commands import Command, Invite, RefusedError
 from wgmap_cluster.state.peer_spec import PeerSpec
@@ -49,9 +50,9 @@ from wgmap_cluster.state.rows import (
 
 SMALL = 10
 LARGE = 400
-TENANT = 1
-FORMER_TENANT = 2  # All of its peers are revoked.
-GATEWAY = 1  # the number of the tenant's group
+TENANT = TenantId(1)
+FORMER_TENANT = TenantId(2)  # All of its peers are revoked.
+GATEWAY = PeerNumber(1)  # the number of the tenant's group
 TOKEN = Token("portal", b"d" * 32, Role.OPERATE, TENANT)
 BY_TOKEN = replace(ORIGIN, token=TOKEN.id)
 POINTER_BYTES = 8
@@ -89,8 +90,8 @@ def filled(size: int) -> Driver:
             host = 100_000 * tenant + number
             address = f"fd66::2:{number:x}/128"
             driver.done(enrol(f"gone{number}", host, address, tenant=tenant))
-            driver.done(register(host, 1, address, data=7, tenant=tenant))
-            driver.done(commands.Revoke(f"gone{number}", ORIGIN, tenant=tenant))
+            driver.done(register(host, 1, address, data=7, tenant=TenantId(tenant)))
+            driver.done(commands.Revoke(f"gone{number}", ORIGIN, tenant=TenantId(tenant)))
         driver.done(set_tenant(FORMER_TENANT + number, name=f"tenant{number}"))
         driver.done(commands.CreateToken(replace(TOKEN, name=f"t{number}"), ORIGIN))
         driver.done(invite(1000 + number))
@@ -134,7 +135,7 @@ def script(driver: Driver) -> Iterator[Command]:
     yield commands.SuspendTenant(TENANT, True, ORIGIN)
     yield commands.DeleteTenant(TENANT, ORIGIN, with_peers=True, max_rows=5)
     yield commands.DeleteTenant(FORMER_TENANT, ORIGIN, max_rows=5)
-    yield commands.DeleteTenant(FORMER_TENANT + 1, ORIGIN)
+    yield commands.DeleteTenant(TenantId(FORMER_TENANT + 1), ORIGIN)
     yield commands.RotateKey(1, key(4), b"", key(5), b"", cluster_keys.server_keys(state))
     yield invite_server("ms4")
     yield join_server(server(4))
@@ -160,7 +161,14 @@ def restore_script(driver: Driver, size: int) -> Iterator[Command]:
     """Yield the commands that only a new cluster takes. Its tables grow during the restore."""
 
     def chunk(number: int) -> Command:
-        peer = Peer(number, f"p{number}", key(1000 + number), number.to_bytes(16), 0, PeerSpec())
+        peer = Peer(
+            PeerNumber(number),
+            f"p{number}",
+            key(1000 + number),
+            number.to_bytes(16),
+            DEFAULT_TENANT,
+            PeerSpec(),
+        )
         return commands.RestoreRows(key(1), number, msgspec.msgpack.encode([peer]))
 
     yield bootstrap()

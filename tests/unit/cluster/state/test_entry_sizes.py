@@ -15,13 +15,14 @@ from support.builders.state_machine import (
     prefix,
     set_tenant,
 )
+from wgmap.identifiers import NO_PEER, PeerNumber, TenantId
 from wgmap_cluster.state import commands, peer_spec, quota, rows
 from wgmap_cluster.state.commands import Done
 from wgmap_cluster.state.invitations import MAX_FOR_ONE_PEER
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.prefixes import MAX_PREFIXES
 
-TENANT = 7
+TENANT = TenantId(7)
 WIDE = "\U0001f600"  # four bytes
 WORDY = replace(ORIGIN, server=63 * "s", operator=256 * "o", address=256 * "a")
 TOKEN = rows.Token(63 * "t", key(1), rows.Role.OPERATE)
@@ -49,10 +50,12 @@ def add_peers(driver: Driver, count: int, spec: PeerSpec) -> range:
         own = (prefix(f"fd66::{number}:{host}/128") for host in range(len(spec.prefixes)))
         spec = replace(spec, prefixes=tuple(own))
         peer = rows.Peer(
-            number, f"{number:063}", key(number), address_of(key(number)), TENANT, spec
+            PeerNumber(number), f"{number:063}", key(number), address_of(key(number)), TENANT, spec
         )
         driver.machine.state.put(peer)
-        driver.machine.state.put(rows.Registration(number, 2**63, bytes(16), 0, 1, key(number)))
+        driver.machine.state.put(
+            rows.Registration(PeerNumber(number), 2**63, bytes(16), 0, 1, key(number))
+        )
     return numbers
 
 
@@ -60,7 +63,9 @@ def add_invitations(driver: Driver, count: int) -> tuple[str, ...]:
     driver.done(commands.CreateToken(TOKEN, ORIGIN))
     keys = commands.MAX_TUNNELS * (key(1),)
     for number in range(count):
-        row = rows.Invitation(f"{number:063}", 256 * "n", TENANT, LARGEST_SPEC, keys, (), 1, 1, 0)
+        row = rows.Invitation(
+            f"{number:063}", 256 * "n", TENANT, LARGEST_SPEC, keys, (), 1, 1, NO_PEER
+        )
         driver.machine.state.put(replace(row, token=TOKEN.id))
     return tuple(driver.machine.state.invitations)
 
@@ -79,10 +84,10 @@ def test_the_largest_batches_of_presence_changes_and_renewals_fit_one_log_entry(
     driver: Driver,
 ) -> None:
     numbers = add_peers(driver, commands.MAX_BATCH, PeerSpec())
-    online = tuple(rows.Presence(number, True, 2**31) for number in numbers)
+    online = tuple(rows.Presence(PeerNumber(number), True, 2**31) for number in numbers)
     assert driver.apply(commands.SetPresence(online, 2**31)) == Done(len(numbers))
     driver.done(commands.Expire(1.0))
-    assert driver.apply(commands.Renew(tuple(numbers))) == Done(len(numbers))
+    assert driver.apply(commands.Renew(tuple(map(PeerNumber, numbers)))) == Done(len(numbers))
 
 
 def test_the_largest_batch_of_host_reports_fits_one_log_entry(driver: Driver) -> None:
@@ -114,7 +119,7 @@ def test_a_peer_with_the_most_invitations_can_be_revoked(driver: Driver) -> None
     state = driver.machine.state
     for invitation in add_invitations(driver, 2 * MAX_FOR_ONE_PEER):
         state.put(replace(state.invitations[invitation], replaces=1))
-    driver.done(commands.Revoke(state.peers[1].name, WORDY, tenant=TENANT))
+    driver.done(commands.Revoke(state.peers[PeerNumber(1)].name, WORDY, tenant=TENANT))
     assert all(row.is_closed for row in state.invitations.values())
 
 

@@ -5,6 +5,7 @@ from pathlib import Path
 
 from msgspec import inspect
 
+from wgmap.identifiers import DEFAULT_TENANT, PackedPrefix
 from wgmap_cluster.state import commands, rows
 
 PINNED = Path(__file__).with_name("format.txt")
@@ -101,8 +102,8 @@ def test_added_fields_exist_and_have_defaults() -> None:
 def test_the_digest_of_a_registration_is_pinned() -> None:
     """The digest is stored in a row, and covers the encoding of Offer and Locator."""
     locator = rows.Locator(bytes((192, 0, 2, 1)), 51820, 1, 100)
-    offer = commands.Offer(bytes((32, 10, 66, 0, 1)), (locator,), 10)
-    digest = commands.Register(bytes(16), 1, 0, bytes(32), (offer,)).digest()
+    offer = commands.Offer(PackedPrefix(bytes((32, 10, 66, 0, 1))), (locator,), 10)
+    digest = commands.Register(bytes(16), 1, DEFAULT_TENANT, bytes(32), (offer,)).digest()
     assert digest.hex() == "8e01d706629323cb0ec32005014f7605", (
         "After an upgrade, a repeated registration would not match its stored digest."
         " Leave a new field out of Register.digest while it has its default."

@@ -15,6 +15,7 @@ from support.builders.state_machine import (
     set_peer,
     set_tenant,
 )
+from wgmap.identifiers import DEFAULT_TENANT, NO_PEER, PeerNumber, TenantId
 from wgmap_cluster.admin.backup import KEPT, ROWS_BYTES, RowConverter
 from wgmap_cluster.state import groups, pools
 from wgmap_cluster.state.commands import (
@@ -78,7 +79,7 @@ def test_a_gateway_has_the_first_addresses_and_devices_get_the_next(driver: Driv
     assert prefixes_of(driver, "gw") == GROUP_PREFIXES
     assert prefixes_of(driver, "phone") == {"10.66.0.2/32", "fd66::1:2/128"}
     assert driver.done(add(group("gw", *POOLS), device("phone", 10))).count == 0
-    driver.done(DeletePeer("phone", 0, ORIGIN))
+    driver.done(DeletePeer("phone", DEFAULT_TENANT, ORIGIN))
     batch = new("host", 3, "10.66.0.3/32"), device("box", 11, "10.66.0.4/30"), device("pad", 12)
     driver.done(add(*batch, device("tv", 13)))
     assert prefixes_of(driver, "box") == {"10.66.0.4/30", "10.66.0.8/32", "fd66::1:8/128"}
@@ -89,7 +90,7 @@ def test_a_gateway_has_the_first_addresses_and_devices_get_the_next(driver: Driv
 def search_pauses(driver: Driver) -> int:
     """Count the pauses in the search for a new device's addresses."""
     state = driver.machine.state
-    return len(list(groups.Admission(state).search(new_row(state, device("new", 11), 0))))
+    return len(list(groups.Admission(state).search(new_row(state, device("new", 11), NO_PEER))))
 
 
 def test_a_full_pool_is_refused_and_a_freed_address_is_found_in_few_steps(
@@ -98,7 +99,7 @@ def test_a_full_pool_is_refused_and_a_freed_address_is_found_in_few_steps(
     monkeypatch.setattr(pools, "STEPS_PER_SLICE", 16)
     driver.done(add(*(device(f"d{number}", 1000 + number) for number in range(252))))
     assert "no address of group gw is free" in refusal(driver, add(device("late", 11)))
-    driver.done(DeletePeer("d200", 0, ORIGIN))
+    driver.done(DeletePeer("d200", DEFAULT_TENANT, ORIGIN))
     assert not search_pauses(driver)
     driver.done(add(device("late", 11)))
     assert "10.66.0.203/32" in prefixes_of(driver, "late")
@@ -113,10 +114,22 @@ def test_finding_a_new_devices_address_takes_one_step_even_with_many_devices(
 
 
 def test_a_host_that_joins_gets_no_address_of_a_group(driver: Driver) -> None:
-    driver.done(Invite("i", "h", 0, PeerSpec(group=1), (key(50),), 60, 1, False, ORIGIN))
+    driver.done(
+        Invite(
+            "i",
+            "h",
+            DEFAULT_TENANT,
+            PeerSpec(group=PeerNumber(1)),
+            (key(50),),
+            60,
+            1,
+            False,
+            ORIGIN,
+        )
+    )
     driver.done(Join("i", key(51), "h", ORIGIN))
     assert "10.66.1.0/32" in prefixes_of(driver, "h")
-    assert len(driver.machine.state.groups.members(1)) == 3
+    assert len(driver.machine.state.groups.members(PeerNumber(1))) == 3
 
 
 @pytest.mark.parametrize(
@@ -151,8 +164,14 @@ def test_a_host_that_joins_gets_no_address_of_a_group(driver: Driver) -> None:
         ([group("g", settings=GroupSpec())], "a group needs a prefix"),
         ([group("g", "10.66.9.0/24", settings=GroupSpec(b"", key(5)))], "needs an address"),
         ([group("g", "10.66.9.1/32", settings=OTHER_GATEWAY)], "needs a network"),
-        ([NewPeer("g", 0, PeerSpec(as_group=GroupSpec(), group=1))], "cannot be a member"),
-        ([NewPeer("h", 0, PeerSpec(group=1), b"", FLOATING.packed)], "a plain LISP client"),
+        (
+            [NewPeer("g", DEFAULT_TENANT, PeerSpec(as_group=GroupSpec(), group=PeerNumber(1)))],
+            "cannot be a member",
+        ),
+        (
+            [NewPeer("h", DEFAULT_TENANT, PeerSpec(group=PeerNumber(1)), b"", FLOATING.packed)],
+            "a plain LISP client",
+        ),
         ([member(f"m{number}", 20 + number) for number in range(15)], "has 16 members"),
     ],
 )
@@ -165,7 +184,7 @@ def test_an_invalid_group_member_or_device_is_refused_with_the_cause(
 @pytest.mark.parametrize("malformed", [b"short", bytes(32)])
 def test_a_malformed_device_key_is_rejected_when_the_command_is_built(malformed: bytes) -> None:
     with pytest.raises(ValueError, match="not a WireGuard public key"):
-        NewPeer("d", 0, PeerSpec(group=1, device_key=malformed))
+        NewPeer("d", DEFAULT_TENANT, PeerSpec(group=PeerNumber(1), device_key=malformed))
 
 
 def test_a_revoked_devices_key_stays_barred_and_its_name_is_hidden_from_other_tenants(
@@ -190,21 +209,24 @@ def test_changes_that_would_orphan_a_groups_member_or_device_are_refused(driver:
         (set_peer(machine, "gw", prefixes=(prefix("10.66.0.0/21"), ipv6_pool)), "host router"),
         (set_peer(machine, "gw", as_group=GroupSpec(FLOATING.packed)), "remove its gateway key"),
         (set_peer(machine, "gw", as_group=None), "a group cannot become a host"),
-        (set_peer(machine, "gw", move_to=7), "has 1 devices"),
+        (set_peer(machine, "gw", move_to=TenantId(7)), "has 1 devices"),
         (set_peer(machine, "gw", control_key=key(5)), "a group has no control key"),
         (set_peer(machine, "a1", device_key=key(5)), "a host cannot become a device"),
-        (set_peer(machine, "a1", move_to=7), "must leave group gw"),
-        (set_peer(machine, "phone", move_to=7), "must leave group gw"),
-        (Invite("i", "phone", 0, PeerSpec(), (key(50),), 60, 1, True, ORIGIN), "only hosts"),
+        (set_peer(machine, "a1", move_to=TenantId(7)), "must leave group gw"),
+        (set_peer(machine, "phone", move_to=TenantId(7)), "must leave group gw"),
+        (
+            Invite("i", "phone", DEFAULT_TENANT, PeerSpec(), (key(50),), 60, 1, True, ORIGIN),
+            "only hosts",
+        ),
         (Revoke("gw", ORIGIN), "has 1 devices"),
     ):
         assert cause in refusal(driver, command)
     driver.done(set_peer(machine, "gw", prefixes=(prefix("10.66.0.0/23"), ipv6_pool)))
-    driver.done(DeletePeer("phone", 0, ORIGIN))
-    assert "has the members a1, a2" in refusal(driver, DeletePeer("gw", 0, ORIGIN))
+    driver.done(DeletePeer("phone", DEFAULT_TENANT, ORIGIN))
+    assert "has the members a1, a2" in refusal(driver, DeletePeer("gw", DEFAULT_TENANT, ORIGIN))
     for name in ("a1", "a2"):
         driver.done(set_peer(machine, name, group=0))
-    driver.done(DeletePeer("gw", 0, ORIGIN))
+    driver.done(DeletePeer("gw", DEFAULT_TENANT, ORIGIN))
     assert not machine.state.allocations
 
 
@@ -216,11 +238,11 @@ def test_a_failover_moves_all_group_mappings_at_once_and_a_stale_failover_is_ref
     driver.done(hold(state, "a1"))
     assert holders(driver) == dict.fromkeys(GROUP_PREFIXES, 2)
     assert driver.refused(stale) is Reason.CHANGED
-    before = state.mappings[0, prefix(POOLS[0])]
+    before = state.mappings[DEFAULT_TENANT, prefix(POOLS[0])]
     driver.done(hold(state, "a2"))
     assert holders(driver) == dict.fromkeys(GROUP_PREFIXES, 3)
-    after = state.mappings[0, prefix(POOLS[0])]
-    own = state.mappings[0, prefix("10.66.1.2/32")]
+    after = state.mappings[DEFAULT_TENANT, prefix(POOLS[0])]
+    own = state.mappings[DEFAULT_TENANT, prefix("10.66.1.2/32")]
     assert (after.data_key, after.locators) == (own.data_key, own.locators)
     assert is_newer(after.version, before.version)
 
@@ -241,7 +263,9 @@ def test_a_groups_mappings_track_the_holders_data_key_and_the_groups_prefixes(
     state = driver.machine.state
     driver.done(hold(state, "a1"))
     driver.done(register(1, 6, "10.66.1.1/32", data=77))
-    assert {mapping.data_key for mapping in state.peer_mappings[2].values()} == {key(77)}
+    assert {mapping.data_key for mapping in state.peer_mappings[PeerNumber(2)].values()} == {
+        key(77)
+    }
     driver.done(set_peer(driver.machine, "a1", tags=("x",)))
     service = "10.66.9.9/32"
     driver.done(set_peer(driver.machine, "gw", prefixes=tuple(map(prefix, (*POOLS, service)))))
@@ -272,11 +296,11 @@ def test_a_groups_mappings_are_removed_when_its_holder_is_gone_or_it_is_suspende
 ) -> None:
     driver.done(hold(driver.machine.state, "a1"))
     commands = {
-        "group": SetSuspended("gw", 0, True, ORIGIN),
-        "suspend": SetSuspended("a1", 0, True, ORIGIN),
+        "group": SetSuspended("gw", DEFAULT_TENANT, True, ORIGIN),
+        "suspend": SetSuspended("a1", DEFAULT_TENANT, True, ORIGIN),
         "revoke": Revoke("a1", ORIGIN),
         "leave": set_peer(driver.machine, "a1", group=0),
-        "expire": Expire(1e6, (2,)),
+        "expire": Expire(1e6, (PeerNumber(2),)),
         "withdraw": register(1, 6, "10.66.1.1/32", ttl=0),
     }
     driver.done(commands[end])

@@ -21,6 +21,7 @@ from support.builders.state_machine import (
     set_peer,
     set_tenant,
 )
+from wgmap.identifiers import DEFAULT_TENANT, TenantId
 from wgmap_cluster.state import audit, invitations, pools, searches
 from wgmap_cluster.state.commands import (
     Command,
@@ -47,7 +48,15 @@ from wgmap_cluster.state.rows import Author, Peer, Role, Token
 def invite(name: str = "{host}", number: int = 1, **fields: object) -> Invite:
     """Return an invitation with a tunnel of its own."""
     made = Invite(
-        f"i{number}", name, 0, PeerSpec(), (key(1000 + number),), 3600.0, 1, False, ORIGIN
+        f"i{number}",
+        name,
+        DEFAULT_TENANT,
+        PeerSpec(),
+        (key(1000 + number),),
+        3600.0,
+        1,
+        False,
+        ORIGIN,
     )
     return replace(made, **fields)
 
@@ -144,7 +153,13 @@ def test_a_taken_or_reserved_host_name_gets_the_host_number_as_a_suffix(driver: 
         driver.done(join(number, host))
     driver.done(Revoke("web", ORIGIN))
     driver.done(join(5, "web"))
-    assert {*driver.machine.state.names[0]} == {"web", "web-2", "wpad-3", "ms1-4", "web-5"}
+    assert {*driver.machine.state.names[DEFAULT_TENANT]} == {
+        "web",
+        "web-2",
+        "wpad-3",
+        "ms1-4",
+        "web-5",
+    }
     assert peer(driver, "web").revoked, "an inventory may still have settings for this name"
     driver.done(invite("node{n}", 2))
     driver.done(join(6, invitation=2))
@@ -236,12 +251,12 @@ def test_a_revoked_host_does_not_come_back_by_an_invitation(driver: Driver) -> N
 
 
 def test_a_freed_address_is_reused_only_after_the_rest_of_the_pool(driver: Driver) -> None:
-    driver.done(SetTenant(0, ORIGIN, pool=(prefix("10.66.8.0/29"),)))
+    driver.done(SetTenant(DEFAULT_TENANT, ORIGIN, pool=(prefix("10.66.8.0/29"),)))
     driver.done(enrol("wide", 90, "10.66.8.4/31"))  # has .4 and .5
     driver.done(invite("n{n}", uses=99))
     for number in (1, 2, 3, 4):
         driver.done(join(number))
-    assert [*driver.machine.state.names[0]][1:] == ["n1", "n2", "n3", "n6"]
+    assert [*driver.machine.state.names[DEFAULT_TENANT]][1:] == ["n1", "n2", "n3", "n6"]
     assert "no address of tenant default is free; add a range" in refusal(driver, join(5))
     driver.done(Revoke("n2", ORIGIN))
     driver.done(join(5))
@@ -264,7 +279,7 @@ def test_the_ranges_of_a_pool_are_used_in_their_order(driver: Driver) -> None:
     driver.done(set_tenant(0, pool=(*ranges, prefix("10.66.7.0/24"))))
     driver.done(join(5))
     assert texts(peer(driver, "n5")) == ["10.66.7.1/32", "fd66::5/128"]
-    pool = pools.pool_of(driver.machine.state, 0)
+    pool = pools.pool_of(driver.machine.state, DEFAULT_TENANT)
     assert pool.capacity == 6, "the smaller family limits it"
     assert pool.count_used(peer(driver, "n5").spec.prefixes) == 1
 
@@ -370,7 +385,7 @@ class AnyOrder(RuleBasedStateMachine):
         self.driver = Driver()
         self.other = Machine()
         commit(self.other, 1, self.driver.log[0])
-        self.driver.done(SetTenant(0, ORIGIN, pool=(prefix("10.66.8.0/29"),)))
+        self.driver.done(SetTenant(DEFAULT_TENANT, ORIGIN, pool=(prefix("10.66.8.0/29"),)))
         commit(self.other, 2, self.driver.log[1])
 
     def both(self, command: Command) -> Done | Refused:
@@ -396,7 +411,7 @@ class AnyOrder(RuleBasedStateMachine):
 
     @rule(name=st.sampled_from(("a", "b")))
     def deletes(self, name: str) -> None:
-        self.both(DeletePeer(name, 0, ORIGIN))
+        self.both(DeletePeer(name, DEFAULT_TENANT, ORIGIN))
 
     @rule(later_s=st.sampled_from((5.0, invitations.KEPT_S)))
     def waits(self, later_s: float) -> None:
@@ -431,8 +446,8 @@ def test_ephemeral_joins_are_refused_before_they_exhaust_the_tenants_audit_quota
     joins = [replace(join(number, f"h{number}"), origin=origin) for number in range(1, 30)]
     joined = [each.host for each in joins if isinstance(driver.apply(each), Done)]
     for name in joined:
-        driver.done(DeletePeer(name, 1, origin))
-    driver.done(Note("note", "", "", origin, 1))
+        driver.done(DeletePeer(name, TenantId(1), origin))
+    driver.done(Note("note", "", "", origin, TenantId(1)))
     assert len(joined) == 9
     assert "audit trail" in refusal(driver, joins[-1])
 

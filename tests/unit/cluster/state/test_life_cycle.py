@@ -12,6 +12,7 @@ from support.builders.state_machine import (
     set_peer,
     set_tenant,
 )
+from wgmap.identifiers import DEFAULT_TENANT, PeerNumber, TenantId
 from wgmap_cluster.admin.backup import KEPT, ROWS_BYTES, RowConverter
 from wgmap_cluster.state import audit, peers
 from wgmap_cluster.state.commands import (
@@ -35,10 +36,10 @@ from wgmap_cluster.state.rows import Cause, Role, Token, pack, table_of
 
 ADDRESS = "10.66.1.1/32"
 REGISTER = register(1, 5, ADDRESS, data=42)
-SUSPEND = SetSuspended("a1", 0, True, ORIGIN)
-RESUME = SetSuspended("a1", 0, False, ORIGIN)
+SUSPEND = SetSuspended("a1", DEFAULT_TENANT, True, ORIGIN)
+RESUME = SetSuspended("a1", DEFAULT_TENANT, False, ORIGIN)
 REVOKE = Revoke("a1", ORIGIN)
-DELETE = DeletePeer("a1", 0, ORIGIN)
+DELETE = DeletePeer("a1", DEFAULT_TENANT, ORIGIN)
 
 
 @pytest.fixture
@@ -56,12 +57,12 @@ def test_suspend_revoke_delete_and_move_all_revoke_the_id_but_only_revoke_bars_t
     driver: Driver, cause: Cause
 ) -> None:
     state = driver.machine.state
-    peer_id = state.peers[1].id
+    peer_id = state.peers[PeerNumber(1)].id
     commands: dict[Cause, Command] = {
         Cause.SUSPENDED: SUSPEND,
         Cause.REVOKED: REVOKE,
         Cause.DELETED: DELETE,
-        Cause.MOVED: set_peer(driver.machine, "a1", move_to=7),
+        Cause.MOVED: set_peer(driver.machine, "a1", move_to=TenantId(7)),
     }
     assert driver.refused(replace(commands[cause], if_match=9)) is Reason.CHANGED
     driver.done(commands[cause])
@@ -76,7 +77,7 @@ def test_a_suspended_peer_keeps_its_name_prefix_and_key_and_resumes_under_a_new_
     driver: Driver,
 ) -> None:
     state = driver.machine.state
-    ids = {state.peers[1].id}
+    ids = {state.peers[PeerNumber(1)].id}
     driver.done(enrol("b", 2, "10.66.2.1/32"))
     for version in (2, 3):
         driver.done(SUSPEND)
@@ -87,17 +88,17 @@ def test_a_suspended_peer_keeps_its_name_prefix_and_key_and_resumes_under_a_new_
         assert driver.refused(register(2, 1, "10.66.2.1/32", data=42)) is Reason.DATA_KEY_TAKEN
         driver.done(RESUME)
         assert not driver.done(RESUME).count
-        ids.add(state.peers[1].id)
+        ids.add(state.peers[PeerNumber(1)].id)
         assert driver.registered(REGISTER).mappings[0].version == version
     assert len(ids) == 3
 
 
 def test_neither_a_new_host_nor_a_move_ends_a_suspension(driver: Driver) -> None:
-    driver.done(Invite("i", "a1", 0, PeerSpec(), (key(1000),), 60, 1, True, ORIGIN))
+    driver.done(Invite("i", "a1", DEFAULT_TENANT, PeerSpec(), (key(1000),), 60, 1, True, ORIGIN))
     driver.done(SUSPEND)
     assert driver.refused(Join("i", key(2), "host", ORIGIN)) is Reason.LOCKED
-    driver.done(set_peer(driver.machine, "a1", control_key=key(2), move_to=7))
-    assert driver.refused(register(2, 1, ADDRESS, tenant=7)) is Reason.SUSPENDED
+    driver.done(set_peer(driver.machine, "a1", control_key=key(2), move_to=TenantId(7)))
+    assert driver.refused(register(2, 1, ADDRESS, tenant=TenantId(7))) is Reason.SUSPENDED
 
 
 def test_a_deleted_peer_can_enrol_again_with_the_same_name_key_and_address(driver: Driver) -> None:
@@ -105,7 +106,7 @@ def test_a_deleted_peer_can_enrol_again_with_the_same_name_key_and_address(drive
     driver.done(DELETE)
     assert driver.refused(DELETE) is Reason.UNKNOWN_PEER
     driver.done(enrol("a1", 1, ADDRESS))
-    assert state.peers[2].id != state.revocations[1].peer_id
+    assert state.peers[PeerNumber(2)].id != state.revocations[1].peer_id
     assert driver.registered(register(1, 1, ADDRESS, data=42)).mappings[0].version == 2
 
 
@@ -124,21 +125,23 @@ def test_a_revoked_key_stays_barred_after_its_peers_row_is_deleted(
 def test_revoking_or_deleting_a_peer_withdraws_its_replacement_invitation(
     driver: Driver, end: Command
 ) -> None:
-    driver.done(Invite("i", "a1", 0, PeerSpec(), (key(1000),), 60, 1, True, ORIGIN))
+    driver.done(Invite("i", "a1", DEFAULT_TENANT, PeerSpec(), (key(1000),), 60, 1, True, ORIGIN))
     driver.done(end)
     assert driver.refused(Join("i", key(2), "host", ORIGIN)) is Reason.WITHDRAWN
 
 
 def test_a_moved_peer_is_new_to_its_tenant_and_gone_from_the_former(driver: Driver) -> None:
     state = driver.machine.state
-    assert driver.refused(set_peer(driver.machine, "a1", move_to=8)) is Reason.UNKNOWN_TENANT
-    driver.done(Invite("i", "a1", 0, PeerSpec(), (key(1000),), 60, 1, True, ORIGIN))
-    driver.done(set_peer(driver.machine, "a1", move_to=7))
+    assert (
+        driver.refused(set_peer(driver.machine, "a1", move_to=TenantId(8))) is Reason.UNKNOWN_TENANT
+    )
+    driver.done(Invite("i", "a1", DEFAULT_TENANT, PeerSpec(), (key(1000),), 60, 1, True, ORIGIN))
+    driver.done(set_peer(driver.machine, "a1", move_to=TenantId(7)))
     assert driver.refused(Join("i", key(2), "host", ORIGIN)) is Reason.UNKNOWN_PEER
     driver.done(replace(REGISTER, tenant=7))
     driver.done(enrol("a1", 2, ADDRESS))
-    assert state.peers[1].id != state.revocations[1].peer_id
-    assert [row.action for row in state.audit_trail(tenant=7).last(1)] == ["enrol"]
+    assert state.peers[PeerNumber(1)].id != state.revocations[1].peer_id
+    assert [row.action for row in state.audit_trail(tenant=TenantId(7)).last(1)] == ["enrol"]
 
 
 def test_churn_leaves_every_table_bounded(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -152,10 +155,20 @@ def test_churn_leaves_every_table_bounded(driver: Driver, monkeypatch: pytest.Mo
         name = f"p{number}"
         address = f"10.66.2.{number}/32"
         driver.done(enrol(name, number, address, tenant=7))
-        driver.done(register(number, 1, address, tenant=7))
-        driver.done(SetSuspended(name, 7, True, ORIGIN))
-        driver.done(Revoke(name, ORIGIN, tenant=7) if number % 2 else DeletePeer(name, 7, ORIGIN))
-        indexes = state.names[7], state.keys, state.addresses, state.data_keys, state.barred
+        driver.done(register(number, 1, address, tenant=TenantId(7)))
+        driver.done(SetSuspended(name, TenantId(7), True, ORIGIN))
+        driver.done(
+            Revoke(name, ORIGIN, tenant=TenantId(7))
+            if number % 2
+            else DeletePeer(name, TenantId(7), ORIGIN)
+        )
+        indexes = (
+            state.names[TenantId(7)],
+            state.keys,
+            state.addresses,
+            state.data_keys,
+            state.barred,
+        )
         sizes.append([len(table) for table in (*state.tables, *indexes)])
     assert sizes[9] == sizes[-1]
     assert len(state.revocations) == 4 + 1
@@ -169,15 +182,15 @@ def test_an_absent_ephemeral_peer_is_deleted_unless_it_is_suspended_or_renews(
     driver: Driver,
 ) -> None:
     state = driver.machine.state
-    assert not is_abandoned(state, state.peers[1], 1e9)
+    assert not is_abandoned(state, state.peers[PeerNumber(1)], 1e9)
     driver.done(set_peer(driver.machine, "a1", ephemeral=True))
-    peer = state.peers[1]
+    peer = state.peers[PeerNumber(1)]
     assert not is_abandoned(state, peer, EPHEMERAL_GRACE_S - 1)
     assert is_abandoned(state, peer, EPHEMERAL_GRACE_S)
     assert not is_abandoned(state, peer, EPHEMERAL_GRACE_S, since=EPHEMERAL_GRACE_S - 1)
     assert not is_abandoned(state, replace(peer, suspended=True), 1e9)
     driver.done(Expire(EPHEMERAL_GRACE_S))
-    driver.done(Renew((1,)))
+    driver.done(Renew((PeerNumber(1),)))
     assert not driver.done(replace(DELETE, if_abandoned=True)).count
     driver.done(Expire(2 * EPHEMERAL_GRACE_S))
     driver.done(replace(DELETE, if_abandoned=True))
@@ -193,14 +206,14 @@ def test_an_ephemeral_peer_gets_time_to_register_after_a_change(
     driver.done(Expire(5000.0))
     commands: dict[str, list[Command]] = {
         "resume": [SUSPEND, RESUME],
-        "move": [set_peer(driver.machine, "a1", move_to=7)],
+        "move": [set_peer(driver.machine, "a1", move_to=TenantId(7))],
         "key": [set_peer(driver.machine, "a1", control_key=key(2))],
         "ephemeral": [set_peer(driver.machine, "a1", ephemeral=each) for each in (False, True)],
     }
     for command in commands[change]:
         driver.done(command)
-    assert not is_abandoned(state, state.peers[1], 5000.0 + EPHEMERAL_GRACE_S - 1)
-    assert is_abandoned(state, state.peers[1], 5000.0 + EPHEMERAL_GRACE_S)
+    assert not is_abandoned(state, state.peers[PeerNumber(1)], 5000.0 + EPHEMERAL_GRACE_S - 1)
+    assert is_abandoned(state, state.peers[PeerNumber(1)], 5000.0 + EPHEMERAL_GRACE_S)
 
 
 def test_a_restore_keeps_tenants_suspensions_barred_keys_and_ephemeral_expiry(
@@ -208,12 +221,12 @@ def test_a_restore_keeps_tenants_suspensions_barred_keys_and_ephemeral_expiry(
 ) -> None:
     driver.done(Expire(1e6))
     driver.done(set_tenant(7, "10.7.0.0/16", name="acme"))
-    driver.done(CreateToken(Token("t", bytes(32), Role.READ, 7), ORIGIN))
+    driver.done(CreateToken(Token("t", bytes(32), Role.READ, TenantId(7)), ORIGIN))
     driver.done(SUSPEND)
     for number, name in enumerate(("a1", "barred", "Stolen"), 2):
         driver.done(enrol(name, number, f"10.7.0.{number}/32", tenant=7))
-    driver.done(set_peer(driver.machine, "a1", tenant=7, ephemeral=True))
-    driver.done(Revoke("barred", ORIGIN, tenant=7))
+    driver.done(set_peer(driver.machine, "a1", tenant=TenantId(7), ephemeral=True))
+    driver.done(Revoke("barred", ORIGIN, tenant=TenantId(7)))
     tables = driver.machine.copies()
     converter = RowConverter(0.0, ["acme/stolen", "stolen"])
     converted = converter.convert(row for kind in KEPT for row in tables[table_of(kind)])
@@ -228,8 +241,8 @@ def test_a_restore_keeps_tenants_suspensions_barred_keys_and_ephemeral_expiry(
         restored.done(RestoreRows(digest, number, chunk))
     restored.done(RestoreEnd(digest, len(chunks), "", ORIGIN))
     old = driver.machine.state
-    tenant = replace(old.tenants[7], resumed_at=0.0)  # never after the backup's clock
+    tenant = replace(old.tenants[TenantId(7)], resumed_at=0.0)  # never after the backup's clock
     assert (state.tenants, state.tokens) == ({7: tenant}, old.tokens)
     assert restored.refused(REGISTER) is Reason.SUSPENDED
     assert state.barred.keys() == {key(3), key(4)}
-    assert is_abandoned(state, state.peers[2], EPHEMERAL_GRACE_S)
+    assert is_abandoned(state, state.peers[PeerNumber(2)], EPHEMERAL_GRACE_S)

@@ -22,6 +22,7 @@ from support.builders.state_machine import (
     set_peer,
     set_tenant,
 )
+from wgmap.identifiers import DEFAULT_TENANT, PackedPrefix, PeerNumber, TenantId
 from wgmap_cluster.state import prefixes
 from wgmap_cluster.state.commands import (
     Enrol,
@@ -61,7 +62,7 @@ def test_bootstrap_is_accepted_only_on_an_empty_state() -> None:
     driver.done(bootstrap())
     state = driver.machine.state
     assert state.cluster.control_prefix == prefix(str(CONTROL))
-    assert state.overlay(0) == (prefix("10.66.0.0/16"), prefix("fd66::/64"))
+    assert state.overlay(DEFAULT_TENANT) == (prefix("10.66.0.0/16"), prefix("fd66::/64"))
     assert sorted(state.servers) == ["ms1", "ms2", "ms3"]
     assert driver.refused(replace(bootstrap(), cluster_id=b"d" * 16)) is Reason.NOT_EMPTY
     assert state.cluster.id == b"c" * 16
@@ -74,11 +75,11 @@ def test_enrolment_is_idempotent_and_each_conflict_has_its_own_refusal_reason(
     driver: Driver,
 ) -> None:
     assert not driver.done(enrol("a1", 1, "fd66::1/128", "10.66.1.0/24")).count
-    assert driver.machine.state.peers[1].control_address == address_of(key(1))
+    assert driver.machine.state.peers[PeerNumber(1)].control_address == address_of(key(1))
     assert driver.refused(enrol("a1", 1, "10.66.2.0/24")) is Reason.NAME_TAKEN
     assert driver.refused(enrol("b", 1, "10.66.2.0/24")) is Reason.KEY_TAKEN
     assert driver.refused(enrol("b", 2, "10.66.1.0/24")) is Reason.PREFIX_TAKEN
-    client = NewPeer("b", 0, PeerSpec(), control_address=address_of(key(1)))
+    client = NewPeer("b", DEFAULT_TENANT, PeerSpec(), control_address=address_of(key(1)))
     assert driver.refused(Enrol((client,), ORIGIN)) is Reason.ADDRESS_TAKEN
     for wrong in (replace(client, control_address=b""), replace(client, control_key=key(7))):
         assert driver.refused(Enrol((wrong,), ORIGIN)) is Reason.INVALID
@@ -88,10 +89,10 @@ def test_enrolment_is_idempotent_and_each_conflict_has_its_own_refusal_reason(
 
 def test_a_peer_cannot_be_enrolled_with_a_servers_key_or_control_address(driver: Driver) -> None:
     its = server(1)
-    client = NewPeer("b", 0, PeerSpec(), control_address=its.control_address)
+    client = NewPeer("b", DEFAULT_TENANT, PeerSpec(), control_address=its.control_address)
     assert driver.refused(Enrol((client,), ORIGIN)) is Reason.ADDRESS_TAKEN
     for stolen in (its.control_key, its.mesh_key):
-        attacker = NewPeer("b", 0, PeerSpec(), control_key=stolen)
+        attacker = NewPeer("b", DEFAULT_TENANT, PeerSpec(), control_key=stolen)
         assert driver.refused(Enrol((attacker,), ORIGIN)) is Reason.KEY_TAKEN
 
 
@@ -150,7 +151,9 @@ def test_enrolling_a_more_specific_prefix_removes_the_former_owners_mappings_ins
 
 
 def test_the_audit_trail_records_operator_action_and_subject_but_no_secret(driver: Driver) -> None:
-    client = NewPeer("oor", 0, PeerSpec(lisp_key=b"hush!"), control_address=b"\x0a\0\0\1")
+    client = NewPeer(
+        "oor", DEFAULT_TENANT, PeerSpec(lisp_key=b"hush!"), control_address=b"\x0a\0\0\1"
+    )
     driver.done(Enrol((client,), ORIGIN))
     driver.done(Revoke("a1", ORIGIN))
     rows = driver.machine.state.audit
@@ -223,9 +226,11 @@ def test_only_an_agent_is_registered_without_a_locator(driver: Driver) -> None:
     driver.registered(replace(register(1, 1, "10.66.1.0/24"), offers=nowhere))
     address = b"\x0a\0\0\1"
     own = (prefix("10.66.5.0/24"),)
-    client = NewPeer("oor", 0, PeerSpec(own, lisp_key=b"s", lisp_auth=1), control_address=address)
+    client = NewPeer(
+        "oor", DEFAULT_TENANT, PeerSpec(own, lisp_key=b"s", lisp_auth=1), control_address=address
+    )
     driver.done(Enrol((client,), ORIGIN))
-    bare = Register(address, 1, 0, b"", (Offer(own[0], (), 60),))
+    bare = Register(address, 1, DEFAULT_TENANT, b"", (Offer(own[0], (), 60),))
     assert driver.refused(bare) is Reason.INVALID
 
 
@@ -234,7 +239,7 @@ def test_a_data_key_belongs_to_one_peer(driver: Driver) -> None:
     driver.registered(register(1, 1, "fd66::1/128", data=42))
     stolen = register(2, 1, "10.66.2.0/24", data=42)
     assert driver.refused(stolen) is Reason.DATA_KEY_TAKEN
-    driver.done(Expire(1e6, (1,)))
+    driver.done(Expire(1e6, (PeerNumber(1),)))
     assert driver.refused(stolen) is Reason.DATA_KEY_TAKEN, "a1 may come back with it"
     driver.registered(register(1, 2, "fd66::1/128", data=43))
     driver.registered(stolen)
@@ -265,7 +270,7 @@ def test_a_registration_replaces_all_of_a_peers_mappings_and_ttl_zero_withdraws_
     assert sorted(versions(driver)) == ["10.66.1.2/32", "fd66::1/128"]
     driver.registered(register(1, 3, "10.66.1.2/32", ttl=0))
     assert versions(driver) == {}
-    assert driver.machine.state.registrations[1].ttl_minutes == 0
+    assert driver.machine.state.registrations[PeerNumber(1)].ttl_minutes == 0
 
 
 def test_map_versions_rise_only_on_changes_and_continue_after_a_withdrawal(driver: Driver) -> None:
@@ -282,11 +287,15 @@ def test_map_versions_rise_only_on_changes_and_continue_after_a_withdrawal(drive
 def test_plain_clients_register_prefix_by_prefix_in_any_nonce_order(driver: Driver) -> None:
     address = ipaddress.ip_address("10.0.0.1").packed
     own = (prefix("10.66.5.0/24"), prefix("10.66.6.0/24"))
-    client = NewPeer("oor", 0, PeerSpec(own, lisp_key=b"s", lisp_auth=1), control_address=address)
+    client = NewPeer(
+        "oor", DEFAULT_TENANT, PeerSpec(own, lisp_key=b"s", lisp_auth=1), control_address=address
+    )
     driver.done(Enrol((client,), ORIGIN))
 
     def registration(nonce: int, each: bytes, at: str = "192.0.2.50") -> Register:
-        return Register(address, nonce, 0, b"", (Offer(each, (locator(at),), 10),))
+        return Register(
+            address, nonce, DEFAULT_TENANT, b"", (Offer(PackedPrefix(each), (locator(at),), 10),)
+        )
 
     assert driver.registered(registration(900, own[0])).effect is Effect.APPLIED
     assert driver.registered(registration(3, own[1])).effect is Effect.APPLIED
@@ -307,15 +316,15 @@ def test_expiry_removes_only_the_mappings_of_peers_that_did_not_renew(driver: Dr
     driver.done(Expire(60.0))
     assert driver.machine.state.cluster.clock == 100.0
     nobody = 9
-    assert driver.done(Renew((2, nobody, 2))).count == 1
-    driver.done(Expire(179.9, (1, 2)))
+    assert driver.done(Renew((PeerNumber(2), PeerNumber(nobody), PeerNumber(2)))).count == 1
+    driver.done(Expire(179.9, (PeerNumber(1), PeerNumber(2))))
     assert versions(driver) == {"10.66.2.0/24": 1, "fd66::1/128": 1}
-    driver.done(Expire(180.0, (1, 2, nobody)))
+    driver.done(Expire(180.0, (PeerNumber(1), PeerNumber(2), PeerNumber(nobody))))
     assert versions(driver) == {"10.66.2.0/24": 1}
     back = driver.registered(register(1, 1, "fd66::1/128", ttl=1))
     assert back.effect is Effect.UNCHANGED, "the nonce outlives the mapping"
     assert versions(driver) == {"10.66.2.0/24": 1, "fd66::1/128": 2}
-    assert driver.machine.state.registrations[1].seen == 180.0
+    assert driver.machine.state.registrations[PeerNumber(1)].seen == 180.0
 
 
 # Queries.
@@ -324,12 +333,17 @@ def test_expiry_removes_only_the_mappings_of_peers_that_did_not_renew(driver: Dr
 def test_the_longest_prefix_wins_within_a_tenant(driver: Driver) -> None:
     driver.registered(register(1, 1, "10.66.1.0/24", "10.66.1.128/25"))
     state = driver.machine.state
-    narrow, wide = sorted_mappings(state, 1)[::-1]
-    assert state.match((0, prefix("10.66.1.200/32"))) == narrow
-    assert state.match((0, prefix("10.66.1.3/32"))) == wide
+    narrow, wide = sorted_mappings(state, PeerNumber(1))[::-1]
+    assert state.match((DEFAULT_TENANT, prefix("10.66.1.200/32"))) == narrow
+    assert state.match((DEFAULT_TENANT, prefix("10.66.1.3/32"))) == wide
     for tenant, text in ((1, "10.66.1.3/32"), (0, "10.66.2.3/32"), (0, "fd66::1/128")):
-        assert state.match((tenant, prefix(text))) is None
-    assert state.keys[key(1)] == state.addresses[address_of(key(1))] == state.names[0]["a1"] == 1
+        assert state.match((TenantId(tenant), prefix(text))) is None
+    assert (
+        state.keys[key(1)]
+        == state.addresses[address_of(key(1))]
+        == state.names[DEFAULT_TENANT]["a1"]
+        == 1
+    )
 
 
 def test_a_peers_mappings_share_key_and_locator_objects_after_loading_a_snapshot(

@@ -19,6 +19,7 @@ from support.builders.state_machine import (
     set_peer,
     set_tenant,
 )
+from wgmap.identifiers import DEFAULT_TENANT, PackedPrefix, PeerNumber, TenantId
 from wgmap_cluster.state import audit
 from wgmap_cluster.state.commands import (
     Enrol,
@@ -35,7 +36,7 @@ from wgmap_cluster.state.commands import (
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.registration import sorted_mappings
 from wgmap_cluster.state.rows import (
-    DEFAULT_TENANT,
+    DEFAULT_TENANT_ROW,
     Cluster,
     Mapping,
     Peer,
@@ -70,7 +71,9 @@ def test_a_conditional_peer_change_applies_only_at_the_matching_revision(driver:
     driver.done(change)
     assert driver.refused(change) is Reason.CHANGED
     assert not driver.done(replace(change, if_match=revision(2))).count
-    assert driver.machine.state.peers[1].revision == revision(2), "the repetition is none"
+    assert driver.machine.state.peers[PeerNumber(1)].revision == revision(2), (
+        "the repetition is none"
+    )
 
 
 def test_enrolling_a_peer_again_with_equal_values_is_a_no_op_at_any_revision(
@@ -86,10 +89,10 @@ def test_a_renamed_peer_keeps_its_number_and_mappings_and_frees_its_old_name(
 ) -> None:
     driver.registered(register(1, 7, "10.66.1.7/32", "fd66::1/128"))
     state = driver.machine.state
-    before = sorted_mappings(state, 1)
+    before = sorted_mappings(state, PeerNumber(1))
     driver.done(set_peer(driver.machine, "a1", new_name="b1"))
     assert state.names == {0: {"b1": 1}}
-    assert sorted_mappings(state, 1) == before
+    assert sorted_mappings(state, PeerNumber(1)) == before
     assert driver.registered(register(1, 7, "10.66.1.7/32", "fd66::1/128")).peer == 1
     driver.done(enrol("a1", 2, "10.66.2.0/24"))
     assert driver.refused(set_peer(driver.machine, "a1", new_name="b1")) is Reason.NAME_TAKEN
@@ -104,10 +107,10 @@ def test_a_rename_that_also_removes_a_prefix_drops_that_prefixs_mapping(driver: 
 def test_a_mapping_stays_while_it_is_inside_the_prefixes_of_its_peer(driver: Driver) -> None:
     driver.done(enrol("b", 2, "10.66.0.0/20"))
     driver.registered(register(1, 7, "10.66.1.7/32"))
-    before = sorted_mappings(driver.machine.state, 1)
+    before = sorted_mappings(driver.machine.state, PeerNumber(1))
     for narrower_and_wider in ("10.66.1.0/28", "10.66.1.0/24"):
         driver.done(set_peer(driver.machine, "a1", prefixes=(prefix(narrower_and_wider),)))
-        assert sorted_mappings(driver.machine.state, 1) == before
+        assert sorted_mappings(driver.machine.state, PeerNumber(1)) == before
     driver.done(set_peer(driver.machine, "a1", prefixes=(prefix("10.66.0.0/16"),)))
     assert not driver.machine.state.mappings, "the prefix of b is longer"
 
@@ -193,7 +196,7 @@ def test_a_peers_limit_holds_for_prefixes_and_mappings(driver: Driver) -> None:
 
 
 def test_a_tenants_mapping_limit_does_not_affect_other_tenants(driver: Driver) -> None:
-    driver.done(SetTenant(0, ORIGIN, max_mappings=1))
+    driver.done(SetTenant(DEFAULT_TENANT, ORIGIN, max_mappings=1))
     driver.done(set_tenant(7))
     driver.done(enrol("b", 2, "10.66.1.0/24", tenant=7))
     driver.registered(register(1, 1, "10.66.1.1/32"))
@@ -202,8 +205,10 @@ def test_a_tenants_mapping_limit_does_not_affect_other_tenants(driver: Driver) -
     driver.registered(replace(register(2, 1, "10.66.1.1/32", "10.66.1.2/32"), tenant=7))
     assert driver.machine.state.mapping_counts == {0: 1, 7: 2}
     driver.registered(register(1, 3, "10.66.1.9/32"))
-    driver.done(SetTenant(0, ORIGIN, max_mappings=0))
-    assert settings_hash(driver.machine.state.tenants[0]) == settings_hash(DEFAULT_TENANT)
+    driver.done(SetTenant(DEFAULT_TENANT, ORIGIN, max_mappings=0))
+    assert settings_hash(driver.machine.state.tenants[DEFAULT_TENANT]) == settings_hash(
+        DEFAULT_TENANT_ROW
+    )
     driver.registered(replace(both, nonce=4))
 
 
@@ -218,11 +223,11 @@ def test_two_tenants_can_register_the_same_prefix_independently(driver: Driver) 
     assert driver.refused(replace(register(2, 2, "10.66.1.5/32"), tenant=0)) is Reason.NOT_OWNER
     state = driver.machine.state
     address = prefix("10.66.1.5/32")
-    found = [state.match((tenant, address)) for tenant in (0, 7, 8)]
+    found = [state.match((TenantId(tenant), address)) for tenant in (0, 7, 8)]
     assert [entry and entry.peer for entry in found] == [1, 2, None]
-    driver.done(Revoke("b", ORIGIN, tenant=7))
-    assert state.match((7, address)) is None
-    assert state.match((0, address)) is not None
+    driver.done(Revoke("b", ORIGIN, tenant=TenantId(7)))
+    assert state.match((TenantId(7), address)) is None
+    assert state.match((DEFAULT_TENANT, address)) is not None
     assert state.revocations[1].tenant == 7
 
 
@@ -233,25 +238,30 @@ def test_peers_and_mappings_are_counted_per_tenant(driver: Driver) -> None:
     driver.registered(replace(register(2, 1, "10.66.1.5/32"), tenant=7))
     state = driver.machine.state
     assert (+state.peer_counts, +state.mapping_counts) == ({0: 1, 7: 2}, {7: 1})
-    driver.done(Revoke("b", ORIGIN, tenant=7))
+    driver.done(Revoke("b", ORIGIN, tenant=TenantId(7)))
     assert (+state.peer_counts, +state.mapping_counts) == ({0: 1, 7: 1}, {})
-    driver.done(Revoke("c", ORIGIN, tenant=7))
+    driver.done(Revoke("c", ORIGIN, tenant=TenantId(7)))
     assert +state.peer_counts == {0: 1}
 
 
 def test_a_tenant_has_its_overlay_or_the_clusters(driver: Driver) -> None:
     driver.done(set_tenant(7, "172.16.0.0/12"))
     state = driver.machine.state
-    assert state.overlay(7) == (prefix("172.16.0.0/12"),)
-    assert state.overlay(8) == state.overlay(0) == state.cluster.overlay
-    assert not driver.done(SetTenant(7, ORIGIN)).count
-    assert driver.refused(SetTenant(7, ORIGIN, (CONTROL,))) is Reason.PREFIX_RESERVED
-    here = settings_hash(state.tenants[7])
-    assert driver.refused(SetTenant(7, ORIGIN, (), if_match=here + 1)) is Reason.CHANGED
-    driver.done(SetTenant(7, ORIGIN, (), if_match=here))
-    assert driver.refused(SetTenant(7, ORIGIN, max_mappings=1, if_match=here)) is Reason.CHANGED
-    assert not driver.done(SetTenant(7, ORIGIN, (), if_etag=etag(state.tenants[7]))).count
-    assert state.overlay(7) == state.cluster.overlay
+    assert state.overlay(TenantId(7)) == (prefix("172.16.0.0/12"),)
+    assert state.overlay(TenantId(8)) == state.overlay(DEFAULT_TENANT) == state.cluster.overlay
+    assert not driver.done(SetTenant(TenantId(7), ORIGIN)).count
+    assert driver.refused(SetTenant(TenantId(7), ORIGIN, (CONTROL,))) is Reason.PREFIX_RESERVED
+    here = settings_hash(state.tenants[TenantId(7)])
+    assert driver.refused(SetTenant(TenantId(7), ORIGIN, (), if_match=here + 1)) is Reason.CHANGED
+    driver.done(SetTenant(TenantId(7), ORIGIN, (), if_match=here))
+    assert (
+        driver.refused(SetTenant(TenantId(7), ORIGIN, max_mappings=1, if_match=here))
+        is Reason.CHANGED
+    )
+    assert not driver.done(
+        SetTenant(TenantId(7), ORIGIN, (), if_etag=etag(state.tenants[TenantId(7)]))
+    ).count
+    assert state.overlay(TenantId(7)) == state.cluster.overlay
 
 
 # Revocations since a number.
@@ -280,7 +290,14 @@ def chunk(*rows: Row) -> bytes:
 
 def a_peer(name: str, number: int, *prefixes: str) -> Peer:
     its = tuple(map(prefix, prefixes))
-    return Peer(number, name, key(number), address_of(key(number)), 0, PeerSpec(its))
+    return Peer(
+        PeerNumber(number),
+        name,
+        key(number),
+        address_of(key(number)),
+        DEFAULT_TENANT,
+        PeerSpec(its),
+    )
 
 
 def restoring() -> Driver:
@@ -314,7 +331,7 @@ def test_registrations_and_operator_changes_are_refused_during_a_restore() -> No
         register(1, 1, "10.66.1.1/32"),
         enrol("b", 2, "10.66.2.0/24"),
         Revoke("a1", ORIGIN),
-        SetTenant(3, ORIGIN, ()),
+        SetTenant(TenantId(3), ORIGIN, ()),
     ):
         assert driver.refused(command) is Reason.RESTORING
     driver.done(Expire(9.0))
@@ -335,13 +352,13 @@ def test_only_an_empty_cluster_with_the_same_control_prefix_takes_a_backup(
 @pytest.mark.parametrize(
     "bad",
     [
-        Cluster(overlay=(b"\x08\x0a\0\0\1",)),
+        Cluster(overlay=(PackedPrefix(b"\x08\x0a\0\0\1"),)),
         server(9),
         Tombstone(table_of(Server), "ms9"),
-        VersionFloor(0, prefix("10.0.0.0/8"), 4096),
+        VersionFloor(DEFAULT_TENANT, prefix("10.0.0.0/8"), 4096),
         replace(a_peer("a", 1), name="a/b"),
         replace(a_peer("a", 1), control_key=b"short"),
-        Tenant(1, (b"no prefix",)),
+        Tenant(TenantId(1), (PackedPrefix(b"no prefix"),)),
         a_peer("a1", 1, "fd77:6d65::/64"),
     ],
     ids=str,
@@ -361,7 +378,7 @@ def test_after_a_restore_map_versions_start_above_the_prefixs_or_the_clusters_fl
     driver = restoring()
     rows = (
         Cluster(version_floor=1024),
-        VersionFloor(0, prefix("10.66.1.0/24"), 3500),
+        VersionFloor(DEFAULT_TENANT, prefix("10.66.1.0/24"), 3500),
         a_peer("a1", 1, "10.66.1.0/24", "fd66::1/128"),
     )
     driver.done(RestoreRows(DIGEST, 1, chunk(*rows)))
@@ -373,7 +390,9 @@ def test_after_a_restore_map_versions_start_above_the_prefixs_or_the_clusters_fl
 def test_the_mapping_limit_also_applies_to_a_plain_lisp_client(driver: Driver) -> None:
     address = ipaddress.ip_address("10.0.0.1").packed
     own = (prefix("10.66.5.0/24"),)
-    client = NewPeer("oor", 0, PeerSpec(own, lisp_key=b"s", limit=1), control_address=address)
+    client = NewPeer(
+        "oor", DEFAULT_TENANT, PeerSpec(own, lisp_key=b"s", limit=1), control_address=address
+    )
     driver.done(Enrol((client,), ORIGIN))
     registration = replace(register(1, 1, "10.66.5.1/32"), control_address=address, data_key=b"")
     driver.registered(registration)

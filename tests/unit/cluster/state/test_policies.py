@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from support.builders.policies import policy_commands, rule
 from support.builders.state_machine import ORIGIN, Driver, set_tenant
+from wgmap.identifiers import DEFAULT_TENANT, TenantId
 from wgmap_cluster.policy.rules import Document
 from wgmap_cluster.state import policies
 from wgmap_cluster.state.commands import DeleteTenant, Reason, SetPolicy
@@ -25,7 +26,9 @@ def apply(driver: Driver, text: str, tenant: int = 0) -> None:
 
 def in_force(driver: Driver) -> str:
     state = driver.machine.state
-    return Document.decode(policies.content(state, 0, state.policies[0].digest)).text
+    return Document.decode(
+        policies.content(state, DEFAULT_TENANT, state.policies[DEFAULT_TENANT].digest)
+    ).text
 
 
 def test_an_unfinished_policy_upload_has_no_effect_and_the_next_upload_discards_it() -> None:
@@ -39,7 +42,7 @@ def test_an_unfinished_policy_upload_has_no_effect_and_the_next_upload_discards_
     assert in_force(driver) == SMALL
 
     apply(driver, "")
-    assert len([*driver.machine.state.policy_chunks_of(0)]) == 1
+    assert len([*driver.machine.state.policy_chunks_of(DEFAULT_TENANT)]) == 1
     driver.done(missing)
     assert driver.refused(switch) is Reason.CHANGED
     apply(driver, LARGE)
@@ -58,7 +61,7 @@ def test_a_conditional_policy_change_needs_the_etag_of_the_current_policy(
     assert isinstance(switch, SetPolicy)
     driver.done(upload)
     assert driver.refused(replace(switch, **{field: policies.NO_POLICY})) is Reason.CHANGED
-    driver.done(replace(switch, **{field: tag_of(driver.machine.state.policies[0])}))
+    driver.done(replace(switch, **{field: tag_of(driver.machine.state.policies[DEFAULT_TENANT])}))
     assert in_force(driver) == ""
 
 
@@ -66,6 +69,6 @@ def test_deleting_a_tenant_deletes_its_policy() -> None:
     driver = Driver()
     driver.done(set_tenant(7))
     apply(driver, SMALL, 7)
-    driver.done(DeleteTenant(7, ORIGIN))
+    driver.done(DeleteTenant(TenantId(7), ORIGIN))
     state = driver.machine.state
-    assert (state.policies, [*state.policy_chunks_of(7)]) == ({}, [])
+    assert (state.policies, [*state.policy_chunks_of(TenantId(7))]) == ({}, [])

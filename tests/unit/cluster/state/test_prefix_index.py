@@ -4,6 +4,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from wgmap.identifiers import DEFAULT_TENANT, PackedPrefix, PeerNumber
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.prefixes import around, covers, is_covered
 from wgmap_cluster.state.rows import Peer, tombstone
@@ -11,7 +12,7 @@ from wgmap_cluster.state.state import State
 
 
 @st.composite
-def prefixes(draw: st.DrawFn) -> bytes:
+def prefixes(draw: st.DrawFn) -> PackedPrefix:
     """Draw from few addresses, so that many prefixes are nested."""
     size = draw(st.sampled_from((4, 16)))
     address = draw(st.sampled_from((b"\x00", b"\x0a", b"\x0b", b"\xff"))) * size
@@ -22,19 +23,32 @@ def prefixes(draw: st.DrawFn) -> bytes:
 @settings(deadline=None)
 @given(st.dictionaries(prefixes(), st.booleans()), st.lists(prefixes(), min_size=1))
 def test_queries_for_covering_contained_and_outside_prefixes_match_a_linear_scan(
-    stays: dict[bytes, bool], asked: list[bytes]
+    stays: dict[bytes, bool], asked: list[PackedPrefix]
 ) -> None:
     state = State()
     numbers = {prefix: number for number, prefix in enumerate(stays, 1)}
     for prefix, number in numbers.items():
-        state.put(Peer(number, f"p{number}", b"", b"", 0, PeerSpec((prefix,))))
+        state.put(
+            Peer(
+                PeerNumber(number),
+                f"p{number}",
+                b"",
+                b"",
+                DEFAULT_TENANT,
+                PeerSpec((PackedPrefix(prefix),)),
+            )
+        )
     for prefix in (prefix for prefix in stays if not stays[prefix]):
-        state.put(tombstone(state.peers[numbers.pop(prefix)]))
+        state.put(tombstone(state.peers[PeerNumber(numbers.pop(prefix))]))
 
     for network in asked:
-        wider = sorted((prefix for prefix in numbers if covers(prefix, network)), reverse=True)
-        assert [prefix for (_, prefix), _ in state.owners((0, network))] == wider
-        inside = {number for prefix, number in numbers.items() if covers(network, prefix)}
-        assert state.first_owner_inside((0, network)) in (inside or {0})
-    outside = {prefix for prefix in numbers if not is_covered(prefix, asked)}
-    assert state.first_prefix_outside(0, asked) in (outside or {b""})
+        wider = sorted(
+            (prefix for prefix in numbers if covers(PackedPrefix(prefix), network)), reverse=True
+        )
+        assert [prefix for (_, prefix), _ in state.owners((DEFAULT_TENANT, network))] == wider
+        inside = {
+            number for prefix, number in numbers.items() if covers(network, PackedPrefix(prefix))
+        }
+        assert state.first_owner_inside((DEFAULT_TENANT, network)) in (inside or {0})
+    outside = {prefix for prefix in numbers if not is_covered(PackedPrefix(prefix), asked)}
+    assert state.first_prefix_outside(DEFAULT_TENANT, asked) in (outside or {b""})

@@ -34,6 +34,7 @@ from support.builders.state_machine import (
     set_peer,
     set_tenant,
 )
+from wgmap.identifiers import DEFAULT_TENANT, PeerNumber, TenantId
 from wgmap_cluster.state import audit, commands, peers
 from wgmap_cluster.state.commands import (
     MAX_COMMAND_BYTES,
@@ -98,10 +99,17 @@ TTLS = st.sampled_from((0, 1, 2))
 def some_rows(number: int, prefixes: list[str], version: int) -> Iterator[Row]:
     """Yield rows of a peer as a backup has them."""
     wide = tuple(sorted(map(prefix, prefixes)))
-    yield Cluster(version_floor=version, last_peer=number)
+    yield Cluster(version_floor=version, last_peer=PeerNumber(number))
     for network in wide:
-        yield Mapping(0, network, number, key(9), (locator(),), 1, version)
-    yield Peer(number, f"p{number}", key(number), address_of(key(number)), 0, PeerSpec(wide))
+        yield Mapping(DEFAULT_TENANT, network, PeerNumber(number), key(9), (locator(),), 1, version)
+    yield Peer(
+        PeerNumber(number),
+        f"p{number}",
+        key(number),
+        address_of(key(number)),
+        DEFAULT_TENANT,
+        PeerSpec(wide),
+    )
 
 
 NAMES = PEERS.map("p{}".format)
@@ -162,7 +170,7 @@ COMMANDS: st.SearchStrategy[Command] = st.one_of(
         SOME_PREFIXES,
         st.integers(0, 2),
         st.none() | st.booleans(),
-        st.none() | st.just(etag(Tenant(0))),
+        st.none() | st.just(etag(Tenant(DEFAULT_TENANT))),
     ),
     st.builds(lambda: RestoreBegin(b"d" * 32, prefix("fd77:676d:6170::/64"), ORIGIN)),
     st.builds(
@@ -184,7 +192,10 @@ COMMANDS: st.SearchStrategy[Command] = st.one_of(
         ADDRESSES,
     ),
     st.builds(lambda peers: Renew(tuple(peers)), st.lists(PEERS)),
-    st.builds(lambda c: Expire(c, (1, 2, 3, 4)), st.floats(0, 1000)),
+    st.builds(
+        lambda c: Expire(c, (PeerNumber(1), PeerNumber(2), PeerNumber(3), PeerNumber(4))),
+        st.floats(0, 1000),
+    ),
     st.builds(Expire, st.floats(0, 1000)),
     st.builds(lambda n: invite_server(f"ms{n}"), PEERS),
     st.builds(lambda n: join_server(server(n)), PEERS),
@@ -237,7 +248,7 @@ def indexes(state: State) -> list[object]:
     """Return the indexes of a state, without their empty entries."""
     flat = [state.keys, state.addresses, state.data_keys, state.barred, state.peer_mappings]
     names = {tenant: names for tenant, names in state.names.items() if names}
-    prefixes = [state.enrolled_prefixes(tenant) for tenant in range(3)]
+    prefixes = [state.enrolled_prefixes(TenantId(tenant)) for tenant in range(3)]
     numbers: list[object] = [
         state.audit_numbers,
         state.revocation_numbers,
@@ -258,7 +269,7 @@ def test_the_order_of_rows_affects_neither_indexes_nor_decisions(
     driver.done(set_tenant(1))
     for number in (1, 2, 3):
         driver.done(enrol(f"p{number}", number, PREFIXES[number], tenant=number % 2))
-        driver.done(register(number, 0, PREFIXES[number], tenant=number % 2))
+        driver.done(register(number, 0, PREFIXES[number], tenant=TenantId(number % 2)))
     state = driver.machine.state
     rng = Random(seed)
     with pytest.MonkeyPatch.context() as patch:
@@ -358,7 +369,7 @@ def test_a_snapshot_has_bounded_chunks_and_excludes_later_changes() -> None:
     driver = Driver()
     for number in range(2000):
         address = struct.pack(">I", 0x0A000000 + number)
-        client = commands.NewPeer(f"p{number}", 0, PeerSpec(), control_address=address)
+        client = commands.NewPeer(f"p{number}", DEFAULT_TENANT, PeerSpec(), control_address=address)
         driver.done(Enrol((client,), ORIGIN))
     chunks = driver.machine.snapshot()
     before = driver.machine.copies()
@@ -395,7 +406,7 @@ def test_a_bad_snapshot_is_refused_and_changes_nothing(chunks: list[bytes]) -> N
 
 
 def test_a_row_larger_than_the_chunk_size_gets_a_chunk_of_its_own() -> None:
-    rows = [VersionFloor(0, prefix(f"10.{n}.0.0/16"), 1) for n in range(3)]
+    rows = [VersionFloor(DEFAULT_TENANT, prefix(f"10.{n}.0.0/16"), 1) for n in range(3)]
     chunks = list(pack(rows, 10))
     assert len(chunks) == 3
     assert [row for chunk in chunks for row in unpack(chunk)] == rows
@@ -493,7 +504,7 @@ class Registry(RuleBasedStateMachine):
 
     @rule(name=NAMES, suspended=st.booleans())
     def suspend_or_resume(self, name: str, suspended: bool) -> None:
-        result = self.driver.apply(SetSuspended(name, 0, suspended, ORIGIN))
+        result = self.driver.apply(SetSuspended(name, DEFAULT_TENANT, suspended, ORIGIN))
         peer = self.peers.get(name)
         assert isinstance(result, Done) == (peer is not None and not peer.revoked)
         if peer is not None:
@@ -503,7 +514,7 @@ class Registry(RuleBasedStateMachine):
 
     @rule(name=NAMES)
     def delete(self, name: str) -> None:
-        result = self.driver.apply(DeletePeer(name, 0, ORIGIN))
+        result = self.driver.apply(DeletePeer(name, DEFAULT_TENANT, ORIGIN))
         assert isinstance(result, Done) == (self.peers.pop(name, None) is not None)
         self.cut_off(name)
 
@@ -530,7 +541,7 @@ class Registry(RuleBasedStateMachine):
             self.mappings = {p: m for p, m in self.mappings.items() if m[0] != name}
             self.mappings |= dict.fromkeys(prefixes, (name, at))
         state = self.driver.machine.state
-        assert state.registrations[state.names[0][name]].nonce == peer.nonce
+        assert state.registrations[state.names[DEFAULT_TENANT][name]].nonce == peer.nonce
 
     @precondition(lambda self: self.mappings)
     @rule(late=st.booleans())
@@ -571,7 +582,11 @@ class Registry(RuleBasedStateMachine):
         held = [mapping for number in state.peers for mapping in sorted_mappings(state, number)]
         assert sorted(mapping.key for mapping in held) == sorted(state.mappings)
         for number, peer in state.peers.items():
-            assert state.addresses[peer.control_address] == state.names[0][peer.name] == number
+            assert (
+                state.addresses[peer.control_address]
+                == state.names[DEFAULT_TENANT][peer.name]
+                == number
+            )
         registered = state.registrations.items()
         assert state.data_keys == {last.data_key: (number,) for number, last in registered}
 

@@ -19,6 +19,7 @@ from support.builders.state_machine import (
     set_peer,
     set_tenant,
 )
+from wgmap.identifiers import PackedPrefix, PeerId, PeerNumber, TenantId
 from wgmap.protocol import trust
 from wgmap.protocol.assignments import MAX_ROUTES
 from wgmap_cluster.admin.fleet import Fleet
@@ -29,7 +30,7 @@ from wgmap_cluster.state.peer_spec import MAX_DESCRIPTION, MAX_TAGS, PeerSpec
 from wgmap_cluster.state.prefixes import MAX_PREFIXES
 from wgmap_cluster.state.rows import MAX_LOCATORS, HostReport, Row
 
-ACME = 1
+ACME = TenantId(1)
 WIDEST = MAX_DESCRIPTION * "\N{MUSICAL SYMBOL EIGHTH NOTE}"  # For searches, each becomes three.
 SIGNED = PeerSpec(certificate=bytes(trust.MAX_BYTES))
 NETWORK = "10.66.1.0/24"
@@ -74,7 +75,7 @@ def test_a_host_of_a_tenant_over_quota_can_still_report_roam_expire_and_register
     locators = tuple(locator(f"2001:db8::{host}") for host in range(MAX_LOCATORS))
     offer = commands.Offer(prefix(NETWORK), locators, 60)
     full.done(replace(register(1, 2, tenant=ACME), offers=(offer,)))
-    full.done(commands.Expire(1e6, (1,)))
+    full.done(commands.Expire(1e6, (PeerNumber(1),)))
     assert not full.machine.state.mappings
     assert full.registered(register(1, 3, NETWORK, tenant=ACME)).mappings
 
@@ -108,7 +109,7 @@ def test_the_change_buffer_evicts_old_versions_of_a_large_row_at_its_byte_limit(
     assert changes.since(1500) is not None
 
 
-def networks(number: int, count: int = MAX_PREFIXES) -> tuple[bytes, ...]:
+def networks(number: int, count: int = MAX_PREFIXES) -> tuple[PackedPrefix, ...]:
     return tuple(prefix(f"fd66::{number}:{each}:0/112") for each in range(count))
 
 
@@ -118,28 +119,38 @@ def tags(number: int) -> tuple[str, ...]:
 
 def peer(number: int, spec: PeerSpec) -> rows.Peer:
     name = f"{number}{'N1' * 29}"
-    return rows.Peer(number, name, key(number), address_of(key(number)), ACME, spec, id=1 << 60)
+    return rows.Peer(
+        PeerNumber(number),
+        name,
+        key(number),
+        address_of(key(number)),
+        ACME,
+        spec,
+        id=PeerId(1 << 60),
+    )
 
 
 def router(number: int, count: int = MAX_PREFIXES) -> Iterator[Row]:
     yield peer(number, PeerSpec(networks(number, count)))
-    yield rows.Presence(number, online=True, seen_s=1 << 30)
-    yield rows.Registration(number, 1 << 60, bytes(16), 1.0, 1000, key(number))
+    yield rows.Presence(PeerNumber(number), online=True, seen_s=1 << 30)
+    yield rows.Registration(PeerNumber(number), 1 << 60, bytes(16), 1.0, 1000, key(number))
     for port, network in enumerate(networks(number, count), 1000):
         locators = MAX_LOCATORS * (rows.Locator(bytes(16), port, 1, 1, bytes(16)),)
-        yield rows.Mapping(ACME, network, number, key(number), locators, 1000, 1000)
+        yield rows.Mapping(ACME, network, PeerNumber(number), key(number), locators, 1000, 1000)
         yield rows.VersionFloor(ACME, network, 1000)
 
 
 def signed_host(number: int) -> Iterator[Row]:
     yield from router(number, 1)
     yield peer(number, replace(SIGNED, prefixes=networks(number, 1)))
-    yield rows.Proof(number, bytes(trust.MAX_PROOF_BYTES))
+    yield rows.Proof(PeerNumber(number), bytes(trust.MAX_PROOF_BYTES))
 
 
 def deleted(number: int, count: int = MAX_PREFIXES) -> Iterator[Row]:
     prefixes = networks(number, count)
-    revocation = rows.Revocation(number, number, ACME, prefixes, key(number), 1 << 60, "n" * 63)
+    revocation = rows.Revocation(
+        number, PeerNumber(number), ACME, prefixes, key(number), PeerId(1 << 60), "n" * 63
+    )
     yield replace(revocation, barred_key=key(number))
     yield from (rows.VersionFloor(ACME, network, 1000) for network in prefixes)
 

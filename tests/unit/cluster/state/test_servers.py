@@ -18,6 +18,7 @@ from support.builders.state_machine import (
     server,
     set_tenant,
 )
+from wgmap.identifiers import TenantId
 from wgmap_cluster.state.commands import (
     DeletePeer,
     Expire,
@@ -99,8 +100,8 @@ def test_a_server_joins_only_after_the_device_or_gateway_with_its_key_is_deleted
     assert isinstance(refusal, Refused)
     assert refusal.reason is Reason.KEY_TAKEN
     assert f"by {owner} of tenant acme; delete that peer" in refusal.detail
-    driver.done(DeletePeer("phone", 7, ORIGIN))
-    driver.done(DeletePeer("gw", 7, ORIGIN))
+    driver.done(DeletePeer("phone", TenantId(7), ORIGIN))
+    driver.done(DeletePeer("gw", TenantId(7), ORIGIN))
     assert driver.done(join).count
 
 

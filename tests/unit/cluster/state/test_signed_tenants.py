@@ -16,6 +16,7 @@ from support.builders.state_machine import (
     set_peer,
     set_tenant,
 )
+from wgmap.identifiers import DEFAULT_TENANT, PeerNumber
 from wgmap.protocol import trust
 from wgmap_cluster.state import commands, rows
 from wgmap_cluster.state.commands import MAX_COMMAND_BYTES, Invite, Join, Reason
@@ -30,7 +31,9 @@ HOST = "10.66.0.2/32"
 
 def invite(number: int, name: str, *prefixes: str, signed: bool = True, **fields: Any) -> Invite:
     spec = PeerSpec(tuple(map(prefix, prefixes)), certificate=b"c%d" % number if signed else b"")
-    command = Invite(f"i{number}", name, 0, spec, (key(900 + number),), 60, 1, False, ORIGIN)
+    command = Invite(
+        f"i{number}", name, DEFAULT_TENANT, spec, (key(900 + number),), 60, 1, False, ORIGIN
+    )
     return replace(command, **fields)
 
 
@@ -85,7 +88,9 @@ def test_an_unsigned_host_gets_its_certificate_by_joining_with_a_replacement_inv
     unsigned.done(invite(1, "a1", NETWORK, replaces=True))
     assert unsigned.done(join(1, host)).count
     assert not unsigned.done(join(1, host)).count
-    assert unsigned.machine.state.peers[1].spec == PeerSpec((prefix(NETWORK),), certificate=b"c1")
+    assert unsigned.machine.state.peers[PeerNumber(1)].spec == PeerSpec(
+        (prefix(NETWORK),), certificate=b"c1"
+    )
 
 
 def test_only_an_admin_may_add_the_first_certificate_to_a_tenant_with_unsigned_peers(
@@ -127,7 +132,7 @@ def test_an_unsigned_peer_has_no_proof_stored(unsigned: Driver) -> None:
 def test_neither_a_renewal_nor_a_move_rewrites_the_proof(signed: Driver) -> None:
     signed.done(commands.Expire(10))
     move = replace(register(1, 2, NETWORK, at="192.0.2.99"), proof=b"proof")
-    for command in (commands.Renew((1,)), move):
+    for command in (commands.Renew((PeerNumber(1),)), move):
         signed.done(command)
         assert b"proof" not in next(rows.pack(signed.changed(), MAX_COMMAND_BYTES))
 
@@ -135,8 +140,8 @@ def test_neither_a_renewal_nor_a_move_rewrites_the_proof(signed: Driver) -> None
 def test_a_snapshot_keeps_the_proof_and_the_tenant_signed(signed: Driver) -> None:
     loaded = Machine()
     load_snapshot(loaded, signed.machine.snapshot())
-    assert loaded.state.is_signed(0)
-    assert list(loaded.state.walk([rows.Proof], 10)) == [(rows.Proof(1, b"proof"),)]
+    assert loaded.state.is_signed(DEFAULT_TENANT)
+    assert list(loaded.state.walk([rows.Proof], 10)) == [(rows.Proof(PeerNumber(1), b"proof"),)]
 
 
 def test_revoking_the_last_signed_peer_deletes_its_proof_and_makes_the_tenant_unsigned(

@@ -17,6 +17,7 @@ from support.builders.state_machine import (
     set_peer,
     set_tenant,
 )
+from wgmap.identifiers import DEFAULT_TENANT, PeerNumber, TenantId
 from wgmap_cluster.admin.backup import KEPT, ROWS_BYTES, RowConverter
 from wgmap_cluster.policy import file
 from wgmap_cluster.policy.access import Access
@@ -60,9 +61,9 @@ def driver() -> Driver:
 def sites(driver: Driver) -> list[str]:
     """Return the sites of "gw", after checking that its prefixes and mappings agree with them."""
     state = driver.machine.state
-    spec = state.peers[1].spec
+    spec = state.peers[PeerNumber(1)].spec
     assert set(spec.sites) <= set(spec.prefixes)
-    assert set(state.peer_mappings[2]) == {
+    assert set(state.peer_mappings[PeerNumber(2)]) == {
         (0, each) for each in (prefix("10.66.1.1/32"), *spec.prefixes)
     }
     return list(map(text, spec.sites))
@@ -87,7 +88,7 @@ def test_revoking_or_deleting_a_device_frees_its_site(driver: Driver, end: type)
 
 
 def test_a_suspended_device_keeps_its_site(driver: Driver) -> None:
-    driver.done(SetSuspended(name="branch", tenant=0, suspended=True, origin=ORIGIN))
+    driver.done(SetSuspended(name="branch", tenant=DEFAULT_TENANT, suspended=True, origin=ORIGIN))
     assert "overlaps a prefix of device branch" in refusal(driver, add(device("d", 11, LAN)))
 
 
@@ -95,7 +96,7 @@ def test_a_suspended_device_keeps_its_site(driver: Driver) -> None:
 def test_a_site_is_widened_narrowed_and_removed(driver: Driver, routes: list[str]) -> None:
     driver.done(change(driver, "branch", "10.66.0.2/32", *routes))
     assert sites(driver) == routes
-    assert driver.machine.state.peers[1].spec.pools == (prefix(POOL),)
+    assert driver.machine.state.peers[PeerNumber(1)].spec.pools == (prefix(POOL),)
 
 
 @pytest.mark.parametrize(
@@ -136,7 +137,7 @@ def test_a_change_of_the_group_keeps_its_sites(driver: Driver) -> None:
     driver.done(change(driver, "gw", POOL))
     assert sites(driver) == [LAN]
     assert "device branch" in refusal(driver, change(driver, "gw", POOL, "192.168.1.1/32"))
-    settings = driver.machine.state.peers[1].spec.as_group
+    settings = driver.machine.state.peers[PeerNumber(1)].spec.as_group
     assert settings
     moved = replace(settings, address=ip_address("192.168.1.7").packed)
     assert "inside a pool or a site" in refusal(
@@ -155,7 +156,7 @@ def test_a_site_moves_to_another_group_in_two_steps(driver: Driver) -> None:
     driver.done(change(driver, "branch", "10.66.0.2/32"))
     driver.done(change(driver, "branch", LAN, group=OTHER_GROUP))
     assert sites(driver) == []
-    assert driver.machine.state.owner((0, prefix(LAN)))[1] == OTHER_GROUP
+    assert driver.machine.state.owner((DEFAULT_TENANT, prefix(LAN)))[1] == OTHER_GROUP
 
 
 @pytest.mark.parametrize(
@@ -171,8 +172,10 @@ def test_an_acl_rule_for_a_wide_prefix_stays_one_flow_only_if_it_covers_only_sit
     driver.done(add(device("d", 11, "192.168.2.0/24", "10.66.2.0/24", tags=("branch",))))
     state = driver.machine.state
     access = Access(file.parse(rule("in", "*", f"branch {selector}", "tcp/22")).document.rule_set)
-    host, gateway = (access.party(judged_spec(state, state.peers[number])) for number in (3, 2))
-    pool = pool_of(access, state, state.peers[2])
+    host, gateway = (
+        access.party(judged_spec(state, state.peers[PeerNumber(number)])) for number in (3, 2)
+    )
+    pool = pool_of(access, state, state.peers[PeerNumber(2)])
     assert pool
     verdict = merged_verdict(access, (host,), (gateway, pool))
     assert verdict
@@ -186,13 +189,19 @@ def test_the_sites_of_a_group_are_limited(driver: Driver) -> None:
 
 @pytest.mark.parametrize("is_held", [True, False])
 def test_sites_count_towards_the_limit_of_mappings(driver: Driver, is_held: bool) -> None:
-    driver.done(SetTenant(0, ORIGIN, max_mappings=driver.machine.state.mapping_counts[0] + 1))
+    driver.done(
+        SetTenant(
+            DEFAULT_TENANT,
+            ORIGIN,
+            max_mappings=driver.machine.state.mapping_counts[DEFAULT_TENANT] + 1,
+        )
+    )
     if not is_held:
         driver.done(set_peer(driver.machine, "a1", group=0))
     driver.done(add(device("d", 11, "192.168.2.0/24")))
     assert "--max-mappings" in refusal(driver, add(device("e", 12, "192.168.3.0/24")))
-    driver.done(SetTenant(0, ORIGIN, max_mappings=1))
-    driver.done(DeletePeer(name="d", tenant=0, origin=ORIGIN))
+    driver.done(SetTenant(DEFAULT_TENANT, ORIGIN, max_mappings=1))
+    driver.done(DeletePeer(name="d", tenant=DEFAULT_TENANT, origin=ORIGIN))
 
 
 def test_a_tenants_batch_adds_sites_to_a_limited_number_of_large_groups() -> None:
@@ -207,7 +216,7 @@ def test_a_tenants_batch_adds_sites_to_a_limited_number_of_large_groups() -> Non
         )
         router = device(f"d{number}", 2000 + number, f"10.67.{number}.0/24", tenant=7)
         devices.append(replace(router, spec=replace(router.spec, group=number)))
-    person = PersonId("eve", 7, driver.machine.state.tenants[7].first_audit)
+    person = PersonId("eve", TenantId(7), driver.machine.state.tenants[TenantId(7)].first_audit)
     eve = replace(ORIGIN, author=Author.TENANT, role=Role.OPERATE, person=person)
     assert "a batch may add sites" in refusal(driver, replace(add(*devices), origin=eve))
     driver.done(replace(add(*devices[:10]), origin=eve))
@@ -221,19 +230,19 @@ def test_a_tenant_neither_adds_nor_frees_a_site_of_a_locked_group(end: type) -> 
     driver.done(add(group("gw", POOL, tenant=7)))
     other = "192.168.2.0/24"
     driver.done(add(device("branch", 10, LAN, tenant=7), device("d", 11, other, tenant=7)))
-    driver.done(SetSuspended(name="gw", tenant=7, suspended=True, origin=ORIGIN))
-    person = PersonId("eve", 7, state.tenants[7].first_audit)
+    driver.done(SetSuspended(name="gw", tenant=TenantId(7), suspended=True, origin=ORIGIN))
+    person = PersonId("eve", TenantId(7), state.tenants[TenantId(7)].first_audit)
     eve = replace(ORIGIN, author=Author.TENANT, role=Role.OPERATE, person=person)
-    locked = state.peers[1]
-    wider = (*state.peers[3].spec.prefixes, prefix("192.168.3.0/24"))
-    grow = replace(set_peer(driver.machine, "d", tenant=7, prefixes=wider), origin=eve)
+    locked = state.peers[PeerNumber(1)]
+    wider = (*state.peers[PeerNumber(3)].spec.prefixes, prefix("192.168.3.0/24"))
+    grow = replace(set_peer(driver.machine, "d", tenant=TenantId(7), prefixes=wider), origin=eve)
     assert "has suspended the peer: gw" in refusal(driver, grow)
     driver.done(end(name="branch", tenant=7, origin=eve))
-    assert state.peers[1] == locked
+    assert state.peers[PeerNumber(1)] == locked
     take = replace(add(replace(new("next", 3, LAN), tenant=7)), origin=eve)
     assert "gw" in refusal(driver, take)
-    driver.done(SetSuspended(name="gw", tenant=7, suspended=False, origin=ORIGIN))
-    assert state.peers[1].spec.sites == (prefix(other),)
+    driver.done(SetSuspended(name="gw", tenant=TenantId(7), suspended=False, origin=ORIGIN))
+    assert state.peers[PeerNumber(1)].spec.sites == (prefix(other),)
     driver.done(take)
     driver.done(grow)
 

@@ -17,6 +17,7 @@ from support.builders.state_machine import (
     set_peer,
     set_tenant,
 )
+from wgmap.identifiers import PeerNumber, TenantId
 from wgmap_cluster.state.commands import (
     Command,
     CreateToken,
@@ -37,7 +38,7 @@ from wgmap_cluster.state.machine import Machine, digest
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import Audit, Cluster, Event, Role, Row, Tenant, Token
 
-ACME = 7
+ACME = TenantId(7)
 TOKEN = Token("acme", bytes(32), Role.ADMIN, ACME)
 TENANT = replace(ORIGIN, token=TOKEN.id)
 SUSPEND = SuspendTenant(ACME, True, ORIGIN)
@@ -122,11 +123,11 @@ def test_an_ephemeral_peer_gets_its_whole_grace_period_after_a_suspension(driver
     day_s = 86400.0
     driver.done(set_peer(driver.machine, "shop", tenant=ACME, ephemeral=True))
     driver.done(SUSPEND)
-    driver.done(Expire(day_s, (1,)))
-    assert not is_abandoned(state, state.peers[1], day_s)
+    driver.done(Expire(day_s, (PeerNumber(1),)))
+    assert not is_abandoned(state, state.peers[PeerNumber(1)], day_s)
     driver.done(RESUME)
-    assert not is_abandoned(state, state.peers[1], day_s + EPHEMERAL_GRACE_S - 1)
-    assert is_abandoned(state, state.peers[1], day_s + EPHEMERAL_GRACE_S)
+    assert not is_abandoned(state, state.peers[PeerNumber(1)], day_s + EPHEMERAL_GRACE_S - 1)
+    assert is_abandoned(state, state.peers[PeerNumber(1)], day_s + EPHEMERAL_GRACE_S)
 
 
 def rows_of(machine: Machine) -> list[Row]:

@@ -15,6 +15,7 @@ from support.builders.state_machine import (
     set_peer,
     set_tenant,
 )
+from wgmap.identifiers import DEFAULT_TENANT, TenantId
 from wgmap_cluster.state import tenants, tokens
 from wgmap_cluster.state.commands import (
     CreateToken,
@@ -33,7 +34,7 @@ from wgmap_cluster.state.commands import (
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import Role, Token
 
-ACME = 1
+ACME = TenantId(1)
 TOKEN = Token("billing", b"d" * 32, Role.OPERATE, ACME)
 
 
@@ -63,9 +64,9 @@ def test_a_new_tenant_does_not_get_the_instance_id_that_was_chosen_for_a_deleted
     driver: Driver, chosen: int, following: int
 ) -> None:
     driver.done(replace(add("former"), instance_id=chosen))
-    driver.done(DeleteTenant(chosen, ORIGIN))
+    driver.done(DeleteTenant(TenantId(chosen), ORIGIN))
     driver.done(add("next"))
-    assert driver.machine.state.tenants[following].name == "next"
+    assert driver.machine.state.tenants[TenantId(following)].name == "next"
 
 
 def test_adding_a_tenant_again_changes_nothing(driver: Driver) -> None:
@@ -85,7 +86,7 @@ def test_a_new_tenant_gets_a_number_that_none_was_given_before(driver: Driver) -
     ("command", "reason"),
     [
         (SetTenant(None, ORIGIN), Reason.INVALID),
-        (SetTenant(9, ORIGIN), Reason.UNKNOWN_TENANT),
+        (SetTenant(TenantId(9), ORIGIN), Reason.UNKNOWN_TENANT),
         (add("42"), Reason.INVALID),
         (set_tenant(0, name="other"), Reason.INVALID),
         (set_tenant(2, name="acme"), Reason.NAME_TAKEN),
@@ -93,8 +94,8 @@ def test_a_new_tenant_gets_a_number_that_none_was_given_before(driver: Driver) -
         (set_tenant(ACME, pool=(prefix("10.67.0.0/24"),)), Reason.INVALID),
         (set_tenant(ACME, pool=(prefix("10.66.0.0/23"), prefix("10.66.1.0/24"))), Reason.INVALID),
         (set_tenant(ACME, "224.0.0.0/8"), Reason.PREFIX_RESERVED),
-        (DeleteTenant(0, ORIGIN), Reason.INVALID),
-        (DeleteTenant(2, ORIGIN), Reason.UNKNOWN_TENANT),
+        (DeleteTenant(DEFAULT_TENANT, ORIGIN), Reason.INVALID),
+        (DeleteTenant(TenantId(2), ORIGIN), Reason.UNKNOWN_TENANT),
         (enrol("a", 1, tenant=2), Reason.UNKNOWN_TENANT),
         (replace(invite(1), tenant=2), Reason.UNKNOWN_TENANT),
         (CreateToken(replace(TOKEN, tenant=2), ORIGIN), Reason.UNKNOWN_TENANT),
@@ -180,7 +181,7 @@ def test_a_key_conflict_error_reveals_nothing_about_another_tenants_peer(driver:
         driver.done(enrol(f"secret{number}", number))
     driver.done(Revoke("secret2", ORIGIN))
     driver.done(Revoke("secret3", ORIGIN))
-    driver.done(DeletePeer("secret3", 0, ORIGIN))
+    driver.done(DeletePeer("secret3", DEFAULT_TENANT, ORIGIN))
     driver.done(enrol("own", 9, tenant=ACME))
     driver.done(invite(1))
     for number in (1, 2, 3):  # active, revoked, and only barred: the answer is the same

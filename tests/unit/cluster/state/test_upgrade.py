@@ -8,6 +8,7 @@ import pytest
 
 from support.builders.state_machine import ORIGIN, Driver, bootstrap, commit, load_snapshot
 from support.fakes.cluster_log import ClusterLog
+from wgmap.identifiers import DEFAULT_TENANT, PackedPrefix, PeerNumber, TenantId
 from wgmap_cluster.admin import backup
 from wgmap_cluster.log.interface import CannotApplyError, MemberStatus
 from wgmap_cluster.replica.evaluation import evaluate
@@ -19,7 +20,7 @@ from wgmap_cluster.stream.notes import ServerNote, outdated_servers
 
 _TOO_NEW = f"version {commands.VERSION + 1}; this server reads up to {commands.VERSION}: start the"
 NEW = bytes((commands.VERSION + 1,)) + b"what a later version means by it"
-PREFIX = bytes((32, 10, 66, 0, 1))
+PREFIX = PackedPrefix(bytes((32, 10, 66, 0, 1)))
 PRIVATE = bytes((192, 168, 0, 1))
 
 
@@ -59,7 +60,7 @@ class Later(commands.Command, frozen=True, tag=4):
     name: str
     origin: commands.Origin
     if_match: int | None = None
-    tenant: int = 0
+    tenant: TenantId = DEFAULT_TENANT
     why: str = ""
 
 
@@ -91,7 +92,10 @@ def later_release(struct: type, field: str) -> Iterator[None]:
 
 
 def enrol(limit: int) -> commands.Command:
-    peers = commands.NewPeer("a1", 0, PeerSpec()), commands.NewPeer("a2", 0, PeerSpec(limit=limit))
+    peers = (
+        commands.NewPeer("a1", DEFAULT_TENANT, PeerSpec()),
+        commands.NewPeer("a2", DEFAULT_TENANT, PeerSpec(limit=limit)),
+    )
     return commands.Enrol(peers, ORIGIN)
 
 
@@ -101,11 +105,13 @@ def locators(private_address: bytes) -> tuple[rows.Locator, ...]:
 
 def register(private_address: bytes) -> commands.Command:
     offer = commands.Offer(PREFIX, locators(private_address), 10)
-    return commands.Register(bytes(16), 1, 0, bytes(32), (offer,))
+    return commands.Register(bytes(16), 1, DEFAULT_TENANT, bytes(32), (offer,))
 
 
 def mapping(private_address: bytes) -> rows.Mapping:
-    return rows.Mapping(0, PREFIX, 1, bytes(32), locators(private_address), 10, 1)
+    return rows.Mapping(
+        DEFAULT_TENANT, PREFIX, PeerNumber(1), bytes(32), locators(private_address), 10, 1
+    )
 
 
 def restore_rows(private_address: bytes) -> commands.Command:
@@ -181,7 +187,7 @@ def test_a_server_counts_as_outdated_until_it_reports_the_new_format_version(
 
 def test_a_command_whose_rows_use_a_newer_field_is_refused_until_all_servers_upgrade() -> None:
     machine = Driver().machine
-    command = encode(commands.Note("note", "", "", ORIGIN, tenant=0))
+    command = encode(commands.Note("note", "", "", ORIGIN, tenant=DEFAULT_TENANT))
     with later_release(rows.Audit, "tenant_name"):
         waiting = evaluate(
             machine, "ms1", [command], lambda version: ["ms3"] if version > 1 else []

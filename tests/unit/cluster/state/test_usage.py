@@ -6,13 +6,14 @@ import pytest
 from msgspec.structs import replace
 
 from support.builders.state_machine import ORIGIN, Driver, key, set_tenant
+from wgmap.identifiers import TenantId
 from wgmap_cluster.admin import backup
 from wgmap_cluster.replica.relay_usage import RelayUsage
 from wgmap_cluster.state import commands, usage
 from wgmap_cluster.state.commands import MAX_COMMAND_BYTES, DeleteTenant, Reading, RecordUsage
 from wgmap_cluster.state.rows import Gateway, Role, Token, Traffic, pack
 
-ACME = 7
+ACME = TenantId(7)
 PLACED_S = 1_800_000_000
 DAY_S = 86_400
 LINK = usage.LINK_BYTES_PER_S
@@ -101,7 +102,7 @@ def test_the_largest_readings_fit_into_entries_and_idle_tenants_need_none(driver
         driver.done(set_tenant(number))
     most = usage.MAX_TOTAL
     largest = Traffic(most, most, most, most, other_in=most, other_out=most)
-    readings = [Reading(number, bytes(8), largest) for number in numbers]
+    readings = [Reading(TenantId(number), bytes(8), largest) for number in numbers]
     full, rest = usage.usage_commands(driver.machine.state, "seat 1", readings)
     origin = commands.Origin(63 * "s", 256 * "o", 256 * "w", 256 * "a")
     assert len(commands.encode(replace(full, origin=origin))) <= MAX_COMMAND_BYTES

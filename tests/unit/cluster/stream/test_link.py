@@ -8,6 +8,7 @@ import pytest
 import pytest_asyncio
 
 from bench.support.fake_replica import Responder, listening
+from wgmap.identifiers import PackedPrefix, TenantId
 from wgmap_cluster.state.rows import Tenant
 from wgmap_cluster.stream.messages import (
     MAX_BATCH_BYTES,
@@ -48,7 +49,9 @@ async def pair(tmp_path: Path) -> AsyncIterator[Pair]:
 async def test_messages_of_one_event_loop_iteration_arrive_in_order_as_one_batch(
     pair: Pair,
 ) -> None:
-    rows = tuple(Tenant(number, (bytes(17),) * 5) for number in range(20_000))
+    rows = tuple(
+        Tenant(TenantId(number), (PackedPrefix(bytes(17)),) * 5) for number in range(20_000)
+    )
     sent = (Frame(5, rows, begins=True), Frame(5, ends=True), Lease(9.5))
     pair.replica.send(*sent)
     assert await pair.responder.receive() == sent, "however much: it is one message on the wire"

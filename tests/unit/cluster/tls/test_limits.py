@@ -10,6 +10,7 @@ from zlib import crc32
 import pytest
 
 from wgmap.addresses import Endpoint
+from wgmap.identifiers import TenantId
 from wgmap_cluster.listeners.acceptor import AUTH_TIMEOUT_S
 from wgmap_cluster.stream.link_owners import Owner
 from wgmap_cluster.tls.connections import (
@@ -48,7 +49,7 @@ class Clients:
         if tenant is not None:
             port = next(self._ports)
             connection.endpoint = Endpoint.parse(f"127.128.0.1:{port}")
-            self.limits.on_owners({connection.endpoint: Owner(tenant, tunnel or port)})
+            self.limits.on_owners({connection.endpoint: Owner(TenantId(tenant), tunnel or port)})
         return connection
 
 

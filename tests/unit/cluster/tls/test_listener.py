@@ -18,6 +18,7 @@ from support.builders import tls
 from support.waiting import TIMEOUT_S, eventually
 from wgmap.addresses import Endpoint
 from wgmap.errors import ConfigError, UnavailableError
+from wgmap.identifiers import TenantId
 from wgmap.limits.token_bucket import RateLimiter
 from wgmap.net import tls_link
 from wgmap.net.wireguard_cookie import read_cookie, with_cookie
@@ -171,7 +172,9 @@ async def test_the_links_of_a_tenant_share_one_connection_quota_and_one_rate_lim
         _, (address, port) = await receive(site.control)
         site.control.sendto(RESPONSE, (address, port))
         await websocket.receive_bytes(timeout=TIMEOUT_S)
-        owners.append((Endpoint(ip_address(address), port), link_owners.Owner(7, len(owners))))
+        owners.append(
+            (Endpoint(ip_address(address), port), link_owners.Owner(TenantId(7), len(owners)))
+        )
     link_owners.send(tmp_path, owners)
     assert await has_ended(websockets.pop())
     limit = site.listener._message_limit = Mock(wraps=site.listener._message_limit)

@@ -5,6 +5,7 @@ from ipaddress import IPv4Address, IPv4Network, IPv6Address
 
 import pytest
 
+from wgmap.identifiers import PeerId, TenantId
 from wgmap.lisp.codec import MAX_DATAGRAM, decode, encode
 from wgmap.lisp.messages import (
     Authentication,
@@ -45,9 +46,11 @@ CANNOT_BE_WRITTEN: dict[str, Message] = {
     "256 locators": MapReply(1, (replace(RECORD, locators=(LOCATOR,) * 256),)),
     "TTL": MapReply(1, (replace(RECORD, ttl_minutes=1 << 32),)),
     "version of 13 bits": MapReply(1, (replace(RECORD, version=4096),)),
-    "instance ID of 33 bits": MapReply(1, (replace(RECORD, eid=replace(EID, instance=1 << 32)),)),
-    "peer ID of 65 bits": MapReply(1, (replace(RECORD, peer_id=1 << 64),)),
-    "peer name": MapReply(1, (replace(RECORD, peer_id=1, peer_name="two words"),)),
+    "instance ID of 33 bits": MapReply(
+        1, (replace(RECORD, eid=replace(EID, instance=TenantId(1 << 32))),)
+    ),
+    "peer ID of 65 bits": MapReply(1, (replace(RECORD, peer_id=PeerId(1 << 64)),)),
+    "peer name": MapReply(1, (replace(RECORD, peer_id=PeerId(1), peer_name="two words"),)),
     "priority": with_locator(priority=256),
     "weight": with_locator(weight=-1),
     "port 0": with_locator(port=0),

@@ -6,6 +6,7 @@ from itertools import count
 
 import pytest
 
+from wgmap.identifiers import TenantId
 from wgmap.protocol import parts
 from wgmap.protocol.parts import Reassembly, split
 
@@ -22,7 +23,7 @@ def numbered(index: int, total: int) -> bytes:
 def begin_messages(reassembly: Reassembly, messages: int, senders: int, tenant: int) -> None:
     for each in range(messages):
         part = parts.MESSAGE + next(_numbers).to_bytes(16) + FIRST[INDEX_OFFSET:]
-        assert reassembly.add(part, each % senders, tenant) is None
+        assert reassembly.add(part, each % senders, TenantId(tenant)) is None
 
 
 @pytest.mark.parametrize("size", [0, 1232, 1233, 2420, 2421, parts.MAX_MESSAGE_BYTES])

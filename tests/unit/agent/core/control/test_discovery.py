@@ -10,6 +10,7 @@ from support.core_control import HIGH_KEY, IDENTITY, SERVERS, Addresses, Control
 from support.fakes.reflector import reflect
 from support.sim.registering import Registering
 from wgmap.addresses import Endpoint, HostPort, IPAddress
+from wgmap.identifiers import DEFAULT_TENANT, PeerNumber
 from wgmap.lisp import codec
 from wgmap.lisp.messages import MapNotify, MapRegister
 from wgmap.lisp.sync_token import OF_REGISTRATION, SyncToken
@@ -26,7 +27,10 @@ DUAL_STACK = tuple(
     for number, server in enumerate(SERVERS, 1)
 )
 AGENT = replace(
-    IDENTITY, tenant=0, control_address=IPv6Address(address_of(key(1))), servers=DUAL_STACK
+    IDENTITY,
+    tenant=DEFAULT_TENANT,
+    control_address=IPv6Address(address_of(key(1))),
+    servers=DUAL_STACK,
 )
 
 
@@ -215,7 +219,7 @@ def test_probe_cookies_are_renewed_while_the_registration_cannot_be_committed(si
 
 def test_an_expired_mapping_is_registered_again_with_its_public_endpoint(site: Site) -> None:
     site.move(IPV4)
-    site.driver.done(Expire(1e6, (1,)))
+    site.driver.done(Expire(1e6, (PeerNumber(1),)))
     site.run(310.0)
     assert (site.stored(), site.commits()) == (["192.0.2.11:51820"], 2)
 

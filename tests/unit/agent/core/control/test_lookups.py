@@ -24,6 +24,7 @@ from support.core_control import (
     revocation,
 )
 from wgmap.addresses import host_prefix
+from wgmap.identifiers import PeerId, TenantId
 from wgmap.lisp import codec
 from wgmap.lisp.messages import Action, Eid, MapNotify, MapReply, Record
 from wgmap.lisp.sync_token import TRACED, Report, SyncToken
@@ -35,7 +36,9 @@ from wgmap_agent.core.types import Mapping, Refusal, Saved
 
 RTT = 0.04
 NONCE = CONTACT + 77
-NEGATIVE = Record(Eid(TARGET, 7), ttl_minutes=1, action=Action.SEND_MAP_REQUEST, authoritative=True)
+NEGATIVE = Record(
+    Eid(TARGET, TenantId(7)), ttl_minutes=1, action=Action.SEND_MAP_REQUEST, authoritative=True
+)
 
 
 def asked_servers(control: Control) -> list[str]:
@@ -50,7 +53,7 @@ def test_a_request_names_its_sender_its_destination_and_its_purpose() -> None:
         assert request.nonce == nonce
         assert request.itr_rlocs == (IDENTITY.control_address,)
         assert request.records[0].eid == Eid(TARGET, IDENTITY.tenant)
-        assert request.source_eid == Eid(net("10.66.1.1/32"), 7)
+        assert request.source_eid == Eid(net("10.66.1.1/32"), TenantId(7))
         assert request.smr_invoked == (nonce >> 62 == 0b10)
 
 
@@ -70,7 +73,7 @@ REQUESTS = st.tuples(ADDRESSES, st.sampled_from([0, 24, 128]), st.integers(0, 2*
 
 @given(tenant=st.sampled_from([0, 7]), requests=st.lists(REQUESTS, min_size=8))
 def test_map_requests_from_templates_equal_those_of_the_general_encoder(
-    tenant: int, requests: list[tuple[bytes, int, int]]
+    tenant: TenantId, requests: list[tuple[bytes, int, int]]
 ) -> None:
     encoder = RequestEncoder(replace(IDENTITY, tenant=tenant))
     for address, length, nonce in requests:
@@ -352,13 +355,13 @@ def test_a_known_peer_that_lost_a_prefix_is_forgotten() -> None:
 
 def numbered_peer(number: int) -> Mapping:
     address = ipaddress.ip_address("10.66.100.0") + number
-    return replace(known(number.to_bytes(32), f"{address}/32"), peer_id=number)
+    return replace(known(number.to_bytes(32), f"{address}/32"), peer_id=PeerId(number))
 
 
 def test_a_known_peer_replaces_those_with_its_key_its_id_or_its_prefix() -> None:
     peers = tuple(map(numbered_peer, (1, 2, 3, 4)))
     control = Control(saved=Saved(peers=peers))
-    control.known_peers.add(replace(peers[0], peer_id=2, prefixes=peers[2].prefixes))
+    control.known_peers.add(replace(peers[0], peer_id=PeerId(2), prefixes=peers[2].prefixes))
     assert [peer.peer_id for peer in control.saved.peers] == [2, 4]
     # The former prefix and the former ID of that key are free again.
     control.known_peers.add(replace(peers[0], key=HIGH_KEY))

@@ -22,6 +22,7 @@ from support.core_control import (
     revocation,
 )
 from wgmap.addresses import Endpoint, relay_address
+from wgmap.identifiers import PeerId, TenantId
 from wgmap.lisp.messages import Action, Eid, Locator, Record
 from wgmap_agent.core.control.records import MAX_REVOKED, RecordReader, order_endpoints
 from wgmap_agent.core.types import Identity, Refusal, Saved, Withdrawal
@@ -50,7 +51,7 @@ def test_every_prefix_of_a_peer_is_in_one_mapping() -> None:
 
 
 BAD = {
-    "other_tenant": Record(Eid(net("10.66.2.1/32"), 8), (locator(),)),
+    "other_tenant": Record(Eid(net("10.66.2.1/32"), TenantId(8)), (locator(),)),
     "outside_overlay": record("10.77.2.1/32"),
     "own_prefix": record("10.66.1.128/25"),
     "own_key": record("10.66.2.1/32", locator(OWN_KEY)),
@@ -99,7 +100,7 @@ def test_withdrawals_negative_records_and_revocations_are_told_apart() -> None:
         (Action.SEND_MAP_REQUEST, Refusal.UNREACHABLE),
         (Action.POLICY_DENIED, Refusal.PROHIBITED),
     ):
-        negative = Record(Eid(net("10.66.2.1/32"), 7), action=action)
+        negative = Record(Eid(net("10.66.2.1/32"), TenantId(7)), action=action)
         assert records.read(1.0, [negative]).refusal is refusal
     update = records.read(1.0, [revocation()])
     assert (update.revoked, update.withdrawals) == ({id_of(LOW_KEY)}, [])
@@ -118,7 +119,7 @@ def test_a_revocation_holds_for_any_key_of_its_peer_and_for_no_other_peer() -> N
 def test_revoked_peers_are_limited_and_the_oldest_is_evicted() -> None:
     records = reader()
     for number in range(1, MAX_REVOKED + 2):
-        records.read(1.0, [replace(revocation(), peer_id=number)])
+        records.read(1.0, [replace(revocation(), peer_id=PeerId(number))])
     assert len(records._saved.revoked) == MAX_REVOKED
     assert records._saved.revoked[0] == 2
 

@@ -3,6 +3,7 @@
 import random
 
 from support.core_control import EPOCH, IDENTITY
+from wgmap.identifiers import DEFAULT_TENANT, PeerId
 from wgmap.protocol.assignments import Answer, Assignment, Notice, Report, decode_report
 from wgmap_agent.core.context import Context
 from wgmap_agent.core.control.records import RecordReader
@@ -12,7 +13,9 @@ from wgmap_agent.core.control.servers import Servers
 from wgmap_agent.core.settings import Settings
 from wgmap_agent.core.types import Attachment, Saved
 
-ASSIGNED = Assignment("a1", 0, 1, suspended=False, prefixes=(), overlay=(), domain="")
+ASSIGNED = Assignment(
+    "a1", DEFAULT_TENANT, PeerId(1), suspended=False, prefixes=(), overlay=(), domain=""
+)
 
 
 def test_a_report_is_repeated_until_it_is_recorded_and_after_a_notice() -> None:

@@ -22,6 +22,7 @@ from support.core_control import (
     revocation,
 )
 from wgmap.addresses import Endpoint, HostPort, expand, host_prefix
+from wgmap.identifiers import TenantId
 from wgmap.lisp import codec
 from wgmap.lisp.messages import Eid, Locator, MapNotify, MapNotifyAck, MapReply, MapRequest, Record
 from wgmap.lisp.sync_token import NOTHING_HELD, UNKNOWN, SyncToken
@@ -259,9 +260,9 @@ def test_the_list_of_servers_is_looked_up_and_followed() -> None:
     [
         row(info(4), ttl_minutes=0),
         replace(row(info(4)), locators=()),
-        replace(row(info(4)), eid=Eid(host_prefix(IDENTITY.control_address), 7)),
-        replace(row(info(4)), eid=Eid(host_prefix(info(4).control_address), 8)),
-        replace(row(info(4)), eid=Eid(net("fd77:676d:6170::/96"), 7)),
+        replace(row(info(4)), eid=Eid(host_prefix(IDENTITY.control_address), TenantId(7))),
+        replace(row(info(4)), eid=Eid(host_prefix(info(4).control_address), TenantId(8))),
+        replace(row(info(4)), eid=Eid(net("fd77:676d:6170::/96"), TenantId(7))),
         replace(row(info(4)), locators=(locator(key_revoked=True),)),
         replace(row(info(4)), locators=(locator(address="224.0.0.1"),)),
     ],

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from support.core_control import EPOCH, IDENTITY
 from support.sim.agents.keys import key_of
 from wgmap.addresses import Endpoint
+from wgmap.identifiers import NO_PEER_ID, PeerId
 from wgmap_agent.core.context import Context
 from wgmap_agent.core.data.access import AccessList
 from wgmap_agent.core.data.tunnel import Event, Phase, Tunnel
@@ -121,10 +122,10 @@ def test_a_peer_that_registers_anothers_endpoint_does_not_remove_it_from_the_ind
 
 def test_a_tunnel_adopted_from_the_interface_learns_its_peer_id() -> None:
     table = tunnels()
-    found = replace(mapping(ONE, {"10.66.2.1/32": 0}, None), peer_id=0)
+    found = replace(mapping(ONE, {"10.66.2.1/32": 0}, None), peer_id=NO_PEER_ID)
     tunnel = table.apply_mapping(0.0, found, may_create=True)
     assert tunnel is not None
-    assert take(table, ONE, n10_66_2_1x32=1) is table.by_peer_id(1) is tunnel
+    assert take(table, ONE, n10_66_2_1x32=1) is table.by_peer_id(PeerId(1)) is tunnel
 
 
 def test_an_answer_naming_another_owner_removes_the_prefix_and_revalidates_its_old_peer() -> None:
@@ -156,12 +157,12 @@ def test_a_message_with_an_older_version_changes_nothing_and_is_checked_by_a_ref
         [net("10.66.2.1/32")],
     )
     table.disputed_prefixes.clear()
-    table.withdraw(0.0, Withdrawal(1, {net("10.66.2.1/32"): 4}))
+    table.withdraw(0.0, Withdrawal(PeerId(1), {net("10.66.2.1/32"): 4}))
     assert (owner(table, "10.66.3.1"), list(table.disputed_prefixes)) == (
         ONE,
         [net("10.66.2.1/32")],
     )
-    table.withdraw(0.0, Withdrawal(1, {net("10.66.2.1/32"): 5}))
+    table.withdraw(0.0, Withdrawal(PeerId(1), {net("10.66.2.1/32"): 5}))
     assert table.all() == ()
 
 
@@ -288,14 +289,18 @@ def test_a_peer_that_returns_under_a_new_id_closes_the_tunnel_of_its_former_id()
     """It was suspended and resumed, and its revocation has not arrived."""
     table = tunnels()
     take(table, ONE, n10_66_2_1x32=1)
-    thief = replace(mapping(ONE, {"10.66.3.1/32": 1}), peer_id=8)
+    thief = replace(mapping(ONE, {"10.66.3.1/32": 1}), peer_id=PeerId(8))
     assert table.apply_mapping(0.0, thief, may_create=True, overrides=True) is None
-    resumed = replace(mapping(ONE, {"10.66.2.1/32": 2}), peer_id=9)
+    resumed = replace(mapping(ONE, {"10.66.2.1/32": 2}), peer_id=PeerId(9))
     assert table.apply_mapping(0.0, resumed, may_create=True) is None
-    assert table.by_peer_id(1) is not None
+    assert table.by_peer_id(PeerId(1)) is not None
     table.apply_mapping(0.0, resumed, may_create=True, overrides=True)
     assert table.all() == ()
-    assert table.apply_mapping(0.0, resumed, may_create=True) is table.by_peer_id(9) is not None
+    assert (
+        table.apply_mapping(0.0, resumed, may_create=True)
+        is table.by_peer_id(PeerId(9))
+        is not None
+    )
 
 
 def test_partial_answers_do_not_renew_a_prefix_that_they_leave_out() -> None:
