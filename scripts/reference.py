@@ -141,6 +141,8 @@ def _type_name(annotation: object) -> str:
         if {"address", "prefix"} & set(names):
             names = [name for name in names if not name.startswith("IPv6")]
         return " or ".join(filter(None, names))
+    if isinstance(annotation, typing.NewType):
+        return _type_name(annotation.__supertype__)
     return TYPE_NAMES[annotation]
 
 
