@@ -1,33 +1,71 @@
-"""The packet filter that enforces the core's access list (ADR 25). It exists only under a policy.
+"""The nftables filter with which a host enforces its tenant's ACL on its peers (ADR 25).
 
-Every packet from a peer is judged by the first addresses and port of its connection, and so is
-our answer. No rule accepts a packet for being "established", so a change of the grants also cuts
-open connections::
+It exists only under a policy. Start reading at ``_judging_rules``, and then ``_dispatch``.
 
-    inbound:      jump sources, or for a reply, responders; ICMP errors pass; reject the rest
-    outbound:     our connections pass;  jump sources;      ICMP errors pass; drop the rest
-    sources:      longest prefix first: the peer is in @SET: goto the chain of its grants;
-                  for our answer to any other peer, goto no_tunnel
-    responders:   the same, to the chain of its grants to reply
-    *_turned:     the same with the ends swapped, for a MIDWAY connection in which our side
-                  has sent the first tracked segment
-    pick_up:      label a TCP connection whose first tracked segment is no SYN as MIDWAY
-    leaving:      judge our segments in a MIDWAY connection, at hooks that can send a reset
-    routed:       after a grant for a network: the server is another host: accept
-    programs:     a gateway's own packets with the source of a device: drop
+The problem
+-----------
+The servers give each prefix of a peer its *grants* (``wgmap.protocol.grants``): the protocols and
+ports that it may open at this host. An ordinary stateful firewall checks a connection's first
+packet, and accepts the others as "established". A peer that has lost a grant would then keep its
+open connections.
+
+The idea
+--------
+No rule accepts a packet for being "established". Every packet from a peer, and every answer of
+ours, is checked against the current grants. Conntrack only supplies the addresses and ports with
+which the connection was opened, so one rule serves both directions. Prefixes with equal grants
+share a chain, called GRANTS below, and sets of prefixes lead to it.
+
+That relies on conntrack to know who opened a connection, and a peer can make it forget: by a
+timeout, or by a reset that we have dropped. Conntrack then takes our server's next packet for the
+start of a connection of ours, and the peer's packets for replies. There are two defences:
+
+- A peer needs a grant even to reply, such as ``tcp/443,reply``.
+- Only a SYN opens a TCP connection of ours. A connection whose first tracked segment is no SYN gets
+  the conntrack label MIDWAY, and counts as opened by the peer (ADR 34). If our side has sent that
+  segment, conntrack has client and server the wrong way round. Such a connection is *turned*, and
+  is checked by copies of the chains in which the two ends are swapped.
+
+An example
+----------
+This host is 10.0.0.1, and the peer 10.0.0.2 has the grants ``tcp/22 tcp/443,reply``.
+
+1. The peer sends a SYN from 10.0.0.2:40000 to 10.0.0.1:22. ``inbound`` jumps to ``sources``, which
+   finds 10.0.0.2 in a set and goes to GRANTS. That chain accepts port 22. Our answers pass
+   ``outbound``, ``sources`` and the same rule of GRANTS.
+2. A SYN to port 80 matches nothing in GRANTS. It returns to ``inbound``, which rejects it with an
+   ICMP error. So would the next segment of the first connection, if ``tcp/22`` were withdrawn.
+3. We connect from 10.0.0.1:50000 to 10.0.0.2:443. ``outbound`` accepts that, since it is for the
+   peer's filter to decide. The replies pass ``inbound``, ``responders`` and GRANTS_replies.
+4. Somebody runs ``conntrack -F``, and our sshd sends the next segment. ``leaving`` has ``pick_up``
+   label the new entry, whose source is 10.0.0.1:22. ``sources_turned`` finds the peer at the other
+   end, and GRANTS_turned accepts the source port 22, so the session goes on. The connection of
+   step 3 now counts as the peer's, to our port 50000. No grant allows that, so it is reset.
+5. The session is idle for so long that the tunnel is removed, and with it the peer's grants. Our
+   next segment finds the peer in no set. ``no_tunnel`` drops it, and copies its addresses to the
+   agent, which looks the peer up. The new grants then decide on TCP's retransmission. The segment
+   itself must not reach the agent, which would send it as an early packet, past this filter.
+
+The chains
+----------
+::
+
+    inbound:      packets from peers: jump to sources, or for a reply, to responders;
+                  accept ICMP errors;  reject the rest
+    outbound:     packets to peers: accept our own connections;  jump to sources;
+                  accept ICMP errors;  drop the rest
+    sources:      go to the client's GRANTS, by longest prefix match;
+                  for our answer to an unknown client, go to no_tunnel
+    responders:   go to the server's GRANTS_replies, by longest prefix match
+    *_turned:     the same as the chain without that suffix, with the ends swapped
+    pick_up:      set the label MIDWAY
+    leaving:      check our segments in MIDWAY connections; outbound's hook cannot send a reset
+    routed:       after a grant for a network: accept, unless the server is this host itself
+    programs:     drop a gateway's local packets with the source of a device;  go to leaving
     no_tunnel:    copy the addresses to the agent;  drop
 
-Grants end with their tunnel, but an idle connection lasts longer. Our next answer then only makes
-the agent look the peer up, and the new grants judge its retransmission. The packet itself must not
-reach the agent, which would send it early, past this filter.
-
-Replies need grants because a peer can turn a connection around. Conntrack forgets one after a
-timeout, or a reset that we have dropped, and takes our server's next packet for a new one of ours.
-For the same reason only a SYN opens a TCP connection of ours. One that conntrack meets midway
-counts as the peer's, whoever sends first, and is reset if the peer may not open it (ADR 34).
-
-The rules are in ``TwinTables``. A chain ends with its grants as comments, from which the next run
-learns the grants of the peers it adopts.
+The rules are in two equal tables, one of which no flush removes (``TwinTables``). Each GRANTS chain
+ends with its grants as comments, from which a restarted agent learns the grants of its peers.
 """
 
 import errno
