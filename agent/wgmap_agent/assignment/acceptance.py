@@ -1,17 +1,21 @@
 """Validates the settings that the map servers assign to this host, and refuses some (ADR 23).
 
-An operator's token may be stolen, so the servers get no say about the host's other networks:
+An operator's token may be stolen, so the servers get no say about the host's other networks. A host
+*offers* a network, or to be an exit node, in its own configuration.
 
 - The overlay must be private, and must not take a part of a directly connected network. Otherwise
-  the host keeps its whole identity.
+  the host keeps all its former settings.
 - An address must not lie in a directly connected network, or be that of a map server.
 - A routed network must be one that the host offers.
-- It is an exit only if it offers that.
-- The host changes its tenant only by a move, because any tenant can enrol a key that is free.
+- The host is an exit node only if it offers that.
+- The host follows into another tenant only if it was moved there from its present one, because any
+  tenant can enrol a key that is free.
 - A signed host takes only settings that its certificate allows (``certified``), and never moves.
-  No link keeps a part of the certified overlay from it.
+  A directly connected network is no reason for it to refuse a part of the certified overlay.
 
-A refused address or network is left out, and the others are used. Nothing here does I/O.
+A refused address or network is left out, and the others are used. For example, a host on the LAN
+192.168.1.0/24 that offers nothing is assigned 10.0.0.5/32 and 192.168.1.0/24. It takes the address,
+and reports its refusal of the network. Nothing here does I/O. Start reading at ``decide``.
 """
 
 from collections.abc import Collection, Iterator

@@ -1,11 +1,20 @@
-"""A gateway's client of the map servers: queries with retries, and the feed of changes.
+"""A gateway's client of the map servers: queries with retries, and polls for changes.
 
-``wgmap.protocol.devices`` has the messages. A caller that repeats its queries about the prefixes of
-each ``ChangeSet`` misses no change, because the client passes on no answer that is older than the
-feed. So the feed confirms every answer that it does not name. One that it names must be confirmed
-by a refresh, whose time runs only while polls are answered, which takes a quorum. Nor does the
-client pass on an answer that is older than the last one to the same query: a slow copy would bring
-back a right until the next poll. Nothing here does I/O.
+A gateway caches the servers' answers about devices and their grants, and must learn when one is no
+longer true. So it polls twice a second for the prefixes that have changed. These polls are the
+*feed*. The caller gets each result as a ``ChangeSet``, and *refreshes* (asks again for) its answers
+about those prefixes. All its other answers count as confirmed.
+
+That misses no change only if no answer is older than the feed, so both carry an index of the log.
+Suppose that the device 10.9.0.7 is revoked at index 41, and a poll has reported the changes up to
+42. A delayed answer from index 40 would admit the device, and no later poll would name it again. So
+the client drops that answer, and repeats the query. It also drops an answer that is older than the
+last one to the same query, which would bring back a right until the next poll.
+
+A refresh that gets no answer fails after MAX_UNCONFIRMED_POLLS answered polls, not after some time.
+Polls are answered only with a quorum, so an outage of the servers fails no refresh.
+
+``wgmap.protocol.devices`` has the messages. Nothing here does I/O.
 """
 
 import random

@@ -1,8 +1,12 @@
-"""The gateway's ``DeviceFilter``: the I/O between ``Pairs`` and the kernel. It fails closed.
+"""Connects a gateway's ACL cache (``pairs``) with its nftables filter (``pair_tables``).
 
-The kernel copies a packet of an unknown pair to us, and drops it. Once the pair is in the tables,
-the copy is sent again where the filter judges it: a device's packet through a TUN, whose packets
-arrive on the device interface, and a packet for a device through a raw socket.
+This is the gateway's ``DeviceFilter``. It fails closed: a gateway that cannot enforce its tenant's
+policy admits no device.
+
+The filter has grants for each *pair* of a client's and a server's address that is in use. It copies
+a packet of an unknown pair to us, and drops it. Once the pair is in the tables, the copy is sent
+again so that it passes the filter once more: a device's packet through a TUN, whose packets arrive
+on the device interface, and a packet for a device through a raw socket.
 """
 
 import asyncio

@@ -1,7 +1,9 @@
 """A gateway's ACL cache: the address pairs in use, and what the policy allows to each (ADR 26).
 
-The kernel hands over the packets of an unknown pair. They are queued here until a server has
-answered and the filter has the answer, and are then reinjected. Nothing here does I/O.
+A *pair* is the addresses of a connection's client and server. When the device 10.9.0.7 first
+connects to 10.0.0.5, the kernel's filter (``pair_tables``) lacks that pair, and hands the packet to
+the agent. It is queued here until a map server has sent the pair's grants and the filter has them,
+and is then reinjected. Later packets of the pair stay in the kernel. Nothing here does I/O.
 
 All work is charged to a packet's *sender*: the device or peer that has its source address. The
 senders' queries go out in round robin, and each sender has a limit on its packets and its pairs.

@@ -1,8 +1,10 @@
 """Reconciles the kernel's links, routes and rules with the core: slow work, off the packet path.
 
-A *scan* computes the base state from the underlay, and passes the kernel's state to the core. The
-core's changes of links, routes and rules are then applied here, one by one. The routes of tunnels
-come last and in batches, because a peer can change its prefixes without end.
+The *base state* is the links, addresses, routes and rules that the host needs whatever tunnels are
+up (``desired``). A *scan* computes it from the underlay, and passes the kernel's actual state to
+the core, which compares the two. The core's changes of links, routes and rules are then applied
+here, one by one. The routes of tunnels come last and in batches, because a peer can change its
+prefixes without end.
 
 Start reading at ``KernelSync.run``. The path of packets is in ``loop``.
 """

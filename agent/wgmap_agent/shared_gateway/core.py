@@ -1,7 +1,9 @@
-"""The supervisor's decisions: the tenants to remove, to start and to check. It does no I/O.
+"""Decides which tenants a shared gateway's machine must remove, start and check. It does no I/O.
 
-The wanted state is compared with the machine's, so a new tenant, a crash, an upgrade and a wiped
-machine are one case. Start reading at ``Core.starts``.
+The machine runs an agent for each tenant that the map servers list, in that tenant's slot.
+``supervisor`` passes in the list and what is installed, and carries out the decisions. The two are
+compared slot by slot, as ``Version``s, so a new tenant, a crash, an upgrade and a wiped machine are
+one case. Start reading at ``Core.starts``.
 """
 
 from collections.abc import Collection, Mapping

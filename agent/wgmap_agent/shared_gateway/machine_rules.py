@@ -1,9 +1,13 @@
 """The nftables rules that isolate, rate-limit and count the tenants of a shared gateway's machine.
 
-They hold against root in a tenant's namespace. A tenant has its three UDP ports, which are
-translated without conntrack, and perhaps the exit. The key of all limits and counters is its
-address on its link, so the number of rules does not grow with the tenants. Only a counting rule
-admits a packet, so no traffic of a tenant escapes the accounting.
+Each tenant has a network namespace with a link to the machine. Root in that namespace is hostile,
+so these rules are outside it. A tenant gets three UDP ports of the machine, for its devices, its
+data tunnels and its control tunnels, which are translated without conntrack. It may also get the
+*exit*: NAT to the Internet.
+
+The key of all limits and counters is the tenant's address on its link, so the number of rules does
+not grow with the tenants. Only a counting rule admits a packet, so no traffic of a tenant escapes
+the accounting.
 
 docs/internals/packet-filter.md lists the allowed flows. Start reading at ``render``.
 """

@@ -1,7 +1,11 @@
-"""The namespaces, links and directories of a machine's tenants. All outlive the supervisor.
+"""Creates and removes each tenant's slot on a shared gateway's machine.
 
-Nothing is on a disk. Root never opens a path in the only place that a tenant can write, its
-state, which is a file system of its own with a fixed size.
+A slot has a user namespace, a network namespace with a link to the machine, and a directory with
+the files of the tenant's agent. All of them outlive the supervisor, but nothing is on a disk.
+
+Root in a tenant's namespace is hostile. It can write only to its state directory, which is a file
+system of its own with a fixed size. The machine's root never opens a path in there, which could be
+a planted symbolic link.
 """
 
 import os

@@ -1,7 +1,11 @@
-"""``wgmap-agent supervise``: makes a machine serve the tenants that the map servers list.
+"""``wgmap-agent supervise``: runs one of the two machines of a shared gateway.
 
-It runs as root and reads no packets. Its end changes nothing for the tenants. Each of its jobs
-repeats on its own, so that a silent server or a slow tenant delays no failover. ``core`` decides.
+It polls the map servers for the list of tenants, and keeps a network namespace with an ordinary
+agent running for each of them.
+
+It runs as root and reads no packets. The tenants keep running when it stops. Each of its jobs
+repeats on its own, so that a silent server or a slow tenant delays no failover. ``core`` makes the
+decisions.
 """
 
 import asyncio

@@ -1,4 +1,9 @@
-"""The search for a cluster's current servers, by a host that knows none of their keys.
+"""The search for a cluster's current servers, by a host that knows none of their keys (ADR 20).
+
+If all servers were replaced while a host was off, none of its control tunnels comes up, although an
+address or name may still lead to the cluster. But the host has a *cluster key* (``cluster_key``),
+and each such key signs its successor. So it asks for the successors of its key, and then for the
+list of servers, which the current key signs.
 
 The host sends queries to the control ports that it knows, outside any tunnel. WireGuard owns those
 ports, and drops these message types::

@@ -1,12 +1,19 @@
 """Active/standby election in a group: a member's heartbeats and its claims to the prefixes.
 
-With a floating address, a member takes the prefixes as its own exactly while it has that address,
-even without a map server. It claims them at once when the address arrives. After that it claims
-only free prefixes, so two members with the address do not flap, and whichever keeps the
-address gets them in the end.
+The map servers record which member is the holder, and direct the group's traffic to it. Each member
+sends every server a heartbeat each second. The answer names the holder, and says for how long that
+server has not heard it. A member that should take over sends a *claim* to one server. The prefixes
+are *free* if they have no holder that is ready and has been heard within SILENCE_S.
 
-Without an address, a member has the prefixes while the servers last said so. One that cannot
-serve them claims none, and keeps them only until another member does.
+A group may have a *floating address*, which VRRP or the like moves between the members. A member
+then takes the prefixes as its own exactly while it has that address, even without a map server. It
+claims them at once when the address arrives. After that it claims only free prefixes, so two
+members with the address do not flap, and whichever keeps the address gets them in the end.
+
+Without a floating address, a member has the prefixes while the servers last said so. One that
+cannot serve them claims none, and keeps them only until another member does. For example, r1 holds
+192.168.7.0/24 and loses power. Three seconds later, two of three servers tell r2 that they miss r1.
+r2 sends one of them a claim, and serves the network once an answer names it as the holder.
 """
 
 from ipaddress import IPv6Address

@@ -4,19 +4,22 @@ A server notifies an agent of a mapping's changes from the agent's lookup until 
 server restarts. One rule covers all cases: a mapping with fewer than two subscriptions is
 *refreshed*, that is, looked up at another server. So any server may die just before a change.
 
-The loss of a subscription is noticed late and repaired slowly, to spare the servers. An agent that
-moves cannot afford that: if its peer has moved too, neither can reach the other, and only a server
-can tell them where to send. So a move voids the subscriptions of all peers with a session.
+The loss of a subscription is noticed late and repaired slowly, to spare the servers. An agent whose
+address changes cannot afford that: if its peer has moved too, neither can reach the other, and only
+a server can tell them where to send. So after a move, the subscriptions of all peers with a session
+count as lost (``void``).
 
-A right needs confirming. A mapping is *overdue* when the TTL of its last authoritative record has
-ended, or if it never had one. It is then refreshed in *trials* of RETRY_S each. A trial fails if a
-server answers another lookup with authority meanwhile, and a few failures in a row end the mapping.
-So no peer keeps a right by suppressing the records about it, and an outage takes no right away.
-Only a host with a ``Bound`` also ends each mapping at the maximum age, whatever the reason.
+A peer must not keep its access by suppressing the records about it, yet an outage of the servers
+must take no access away. A mapping is *overdue* when the TTL of its last authoritative record has
+ended, or if it never had one. It is then refreshed in *trials* of RETRY_S each. A trial fails only
+if a server answers another lookup with authority meanwhile, which shows that there is no outage. A
+few failures in a row end the mapping. Only a host that limits the age of access rights (``Bound``)
+also ends each mapping at that age, whatever the reason.
 
 Grants have no version, so a delayed notification, or a server that lags, can replace newer ones.
 New grants are therefore *tentative*, and refreshed, until a server has repeated them after the
-staleness limit. A reply counts from the time of its request.
+staleness limit, the longest lag of a server with a lease. A reply counts from the time of its
+request.
 
 The list of map servers is kept up to date in the same way, under the key SERVER_LIST.
 """

@@ -1,7 +1,8 @@
 """The access list: the grants of each peer's prefixes, which the host's filter enforces (ADR 25).
 
-Only an authoritative record gives a right. A peer can choose the server that notifies us, even one
-that is cut off and has an old policy, so any other record can only take rights away.
+Only an authoritative record adds a grant, and any other can only take grants away. The reason is
+that a peer chooses the server that notifies us, and could choose one that is cut off from the
+quorum and has an old policy.
 """
 
 from collections import abc

@@ -1,5 +1,10 @@
 """Contacts: the short-lived keys under which two agents exchange early messages.
 
+While a tunnel has no WireGuard session, its two agents send each other *early messages*: early
+packets, probes of the path, and acknowledgements. Each setup of the tunnel (a contact) encrypts
+them with new keys, which ``early_crypto`` derives from the contact's ID and both data keys. One
+such set of keys is a *seal*. A contact has several while either side rotates its data key.
+
 The agent that asks a map server chooses the contact's ID, which is the nonce of its Map-Request.
 The other agent learns the ID from the server's notification or, if it knows the peer, from the
 first message. A peer's IDs only grow, so an older one is a replay.

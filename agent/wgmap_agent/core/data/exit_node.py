@@ -1,8 +1,9 @@
 """This host's use of an exit node: where its packets for the Internet go, and whether that works.
 
-The exit is the peer that has one overlay address, so it changes with a group's holder. ``Tunnels``
-gives that peer the prefixes of the Internet, if the servers' records say that it is an exit. The
-peer itself can only narrow that: its acknowledgements name the IP versions that it forwards.
+The chosen exit node is known by an overlay address, and is whichever peer has that address now. If
+it is a group's, the exit thus follows the holder. ``Tunnels`` gives that peer the prefixes of the
+Internet, if the servers' records say that it is an exit. The peer itself can only narrow that: its
+acknowledgements name the IP versions that it forwards.
 """
 
 from collections.abc import Callable, Iterator

@@ -1,4 +1,7 @@
-"""Packets that cannot use a tunnel yet: they wait for their lookup, and then travel early.
+"""The queues of packets that have no tunnel yet.
+
+A packet waits for the lookup of its destination, and is then sent to the peer's agent as an early
+packet. A *flow* is the queue for one peer, or for one address that is being looked up.
 
 A packet stays queued until the peer's agent acknowledges it. Without an acknowledgement it is sent
 again, through the tunnel once that is up. This one rule covers a lost packet, a firewall that drops

@@ -1,20 +1,25 @@
 """A tunnel's WireGuard handshake: the choice of the initiator, and the recovery from failures.
 
-Two initiations that cross destroy each other, so the agent with the lower public key initiates. A
-failed handshake can be repeated only after a reset, which needs the peer's consent (``agreement``).
-Deadlines only decide when to ask. A wrong deadline costs a handshake, but never a packet.
+Two initiations that cross destroy each other, and WireGuard then waits 5 s. So the agent with the
+lower public key initiates, and the other one only after a timeout.
 
-===========  ================================================  =========================
-state        meaning                                           at its deadline
-===========  ================================================  =========================
-READY        No handshake is needed; the interface can make one.  -
-STALE        No handshake is needed; a reset must come first.  -
-PASSIVE      We wait for the peer's initiation, or our turn.   INITIATING
-INITIATING   Our interface has sent an initiation.                NEGOTIATING
-DRAINING     Packets that are queued in the interface leave.      NEGOTIATING
-NEGOTIATING  The agents agree on a reset; then PASSIVE.        repeat; if silent, ALONE
-ALONE        We reset without consent, and WireGuard retries.  ALONE
-===========  ================================================  =========================
+The only way to repeat a failed handshake sooner is a *reset*: to remove the peer from the WireGuard
+interface and add it again. That destroys any session, which the peer may just have begun to use. So
+a reset needs the consent of the peer's agent, for which the two exchange *sync* messages
+(``agreement``). Deadlines only decide when to ask. A wrong deadline costs a handshake, but never a
+packet, because the agents carry the traffic meanwhile, as early packets.
+
+===========  ====================================================  ========================
+state        meaning                                               at its deadline
+===========  ====================================================  ========================
+READY        No handshake is needed; the interface can make one.   -
+STALE        No handshake is needed; a reset must come first.      -
+PASSIVE      We wait for the peer's initiation, or our turn.       INITIATING
+INITIATING   Our interface has sent an initiation.                 NEGOTIATING
+DRAINING     Packets that are queued in the interface leave.       NEGOTIATING
+NEGOTIATING  The agents agree on a reset; then PASSIVE.            repeat; if silent, ALONE
+ALONE        We reset without consent, and WireGuard retries.      ALONE
+===========  ====================================================  ========================
 """
 
 from enum import Enum, auto

@@ -1,7 +1,10 @@
-"""The messages between two agents: early packets, probes, acknowledgements and syncs.
+"""The messages that two agents send each other outside their WireGuard tunnel.
 
-This module begins contacts, verifies each message, charges it to its peer's CPU share, and passes
-it to the state machine that it concerns. ``early_crypto`` describes the messages.
+These are early packets, probes of a path, their acknowledgements, and the *syncs* with which the
+agents agree to restart a handshake (``agreement``). ``early_crypto`` describes their format.
+
+This module begins contacts, verifies each message, charges it to its peer's quota of CPU time, and
+passes it to the state machine that it concerns.
 """
 
 from collections.abc import Iterable

@@ -1,8 +1,14 @@
-"""One tunnel: its phases, and the table of transitions for each event in each phase.
+"""The state machine of the data tunnel to one peer: its phases, events and transitions.
 
-No packet waits for WireGuard's handshake, because packets travel from agent to agent (``flows``)
-until a dump of the interface shows a session. Only then is traffic given to the interface. Whatever
-goes wrong later, the traffic is taken back and the two agents agree on a reset.
+No packet waits for WireGuard's handshake, because the agents carry the packets themselves
+(``flows``) until a *dump*, a reading of the WireGuard interface's state, shows a session. Only then
+is traffic given to the interface. Whatever goes wrong later, the agent takes the traffic back, and
+the two agents agree on a *reset*: each removes the other from WireGuard and adds it again.
+
+``TABLE`` has a row for each event and a column for each phase: IDLE, PENDING and UP. A cell has the
+next phase and the actions. For example, a PACKET for an IDLE tunnel makes it PENDING and causes a
+lookup, and the SESSION makes it UP. If data then gets no reply, QUIET checks whether either end has
+a new endpoint, and LOST leads back to PENDING, with a reset and another lookup.
 
 A tunnel combines four smaller parts that know nothing of each other: ``handshake``, ``path``,
 ``path_mtu`` and ``session``.

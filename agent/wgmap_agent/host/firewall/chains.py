@@ -1,8 +1,10 @@
 """The chains of the agent's nftables table, which stays in place while the agent is stopped.
 
-They decide which packets go to WireGuard and which to the agent, keep the tunnels' packets out of
-the overlay, and limit the rate of messages from each sender. ``border`` says what may pass at all.
-The table accepts nothing that another table drops, and tracks no connections.
+Their main job is to steer packets for the overlay. One whose destination has an established tunnel
+(is in an "up" set) goes to WireGuard. Any other gets a mark, by which a tc filter hands it to the
+agent for a lookup. Further chains keep the tunnels' own packets out of the overlay, and limit the
+rate of messages from each sender. ``border`` says what may pass at all. The table accepts nothing
+that another table drops, and tracks no connections.
 
 Interfaces are matched by name, so a ruleset that was saved with this table loads without them.
 """

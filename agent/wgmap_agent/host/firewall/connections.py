@@ -1,5 +1,7 @@
 """Per-sender quotas for the conntrack table and for an exit's NAT ports, as nftables chains.
 
+Without them, one peer could fill the table, and nobody else could open a connection.
+
 A sender is a peer or one prefix of a device, and a connection counts for the sender that opens it.
 Each sender has a share (quota). The shares of thousands would not fit the table, so the senders
 that have more than a few connections also have a common limit, which leaves a reserve for the quiet

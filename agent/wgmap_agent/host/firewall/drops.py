@@ -1,8 +1,9 @@
-"""The chains in which the agent's tables drop packets, and their records for ``status``.
+"""Tells the operator why the agent's nftables tables drop packets, in ``wgmap-agent status``.
 
-A chain counts its packets, and keeps the interface and the addresses of a few. Any remote sender
-can cause such drops, so the status shows them as notes, not as problems of the host. ``diagnosis``
-has the exceptions. A reason's text must be true in the innocent situations that raise it, too.
+A rule that drops a packet goes to the chain of a ``Reason``. That chain counts its packets, and
+keeps the interface and the addresses of a few. Any remote sender can cause such drops, so the
+status shows them as notes, not as problems of the host. ``diagnosis`` has the exceptions. A
+reason's text must be true in the innocent situations that raise it, too.
 """
 
 import errno

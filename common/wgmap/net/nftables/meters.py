@@ -2,7 +2,8 @@
 
 A *meter* is a set in which a rule keeps a token bucket, or a count of connections, for each key.
 ``Meters`` writes such rules and declares their sets, so the two always fit. ``Senders`` say what
-one sender is, with the levels of ``wgmap.limits.sources``. Start reading at ``Meters.limit``.
+counts as one sender, such as an IPv4 address or an IPv6 /56 (see ``wgmap.limits.sources``). Start
+reading at ``Meters.limit``.
 """
 
 import re

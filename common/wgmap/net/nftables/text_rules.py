@@ -1,6 +1,7 @@
 """Writes, compares and repairs nftables rules that are given as text, with the program nft.
 
-Chains that restrict access are copied into a socket-owned twin of their table, which no flush
+Any program can remove those rules, as with ``nft flush ruleset``. So the chains that restrict
+access are copied into a *twin*: a second table that our netlink socket owns, and that no flush
 removes. The twin disappears with our socket, and the table itself stays (see ``owner``).
 """
 
