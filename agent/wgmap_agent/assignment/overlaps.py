@@ -1,8 +1,36 @@
 """Resolves overlaps between the overlay and this host's directly connected networks.
 
-The overlay wins, unless `agent.toml` names them. DHCP and router advertisements have no say:
-any neighbour can send those, and would then get the packets for a peer in the clear. A host
-that loses a network in this way has a problem until its owner has chosen, and a note afterwards.
+**The problem.** A host may be plugged into a LAN whose addresses also lie in its overlay. A packet
+for such an address may then be meant for a peer or for a machine on the LAN, and only one of them
+can get it.
+
+**The rule.** The overlay wins, and so *hides* the LAN. DHCP and router advertisements have no say:
+any neighbour can send those, and would then get the packets for a peer in the clear. The LAN wins
+only if this host is its router or offers to be (``agent.routes``), or if the host's owner names it
+in ``underlay.local_networks``. It then hides the peers with addresses in it.
+
+**An example.** The overlay is 10.66.0.0/16 and fd66::/64. ``agent.routes`` has 10.66.7.0/24, and
+``underlay.local_networks`` has 10.66.8.0/24. The functions return these connected networks:
+
+==============  =============================  ==========  ===========  ==========  ========
+connected       what it is                     ``shared``  ``offered``  ``hidden``  ``lost``
+==============  =============================  ==========  ===========  ==========  ========
+192.168.1.0/24  the uplink
+10.66.7.0/24    a LAN that this host routes    yes         yes
+10.66.8.0/24    a LAN that the owner keeps     yes
+10.66.9.0/24    a LAN that nobody has named    yes                      yes         yes
+fd66::5/128     the host's address on a link   yes                      yes
+==============  =============================  ==========  ===========  ==========  ========
+
+- ``shared`` is the mere overlap, whoever wins. Of a connected 10.0.0.0/8 it is 10.66.0.0/16.
+- ``offered`` and ``hidden`` go to the packet filter (``host.firewall.border``). It lets the host
+  use an offered network without a tunnel, but a hidden one only for what keeps the link working,
+  such as DHCP and DNS.
+- ``lost`` is what the owner is told about: the hidden networks that can have other machines.
+
+So a packet for 10.66.9.1 goes into the overlay. ``wgmap-agent status`` shows a lost network as a
+problem until the owner has set ``underlay.local_networks``, even to an empty list, and as a note
+afterwards.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping

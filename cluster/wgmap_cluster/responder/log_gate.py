@@ -1,7 +1,38 @@
 """Admission control for the commands that hosts cause, before they are proposed to the log.
 
-A command is admitted if it would change the tables, and fits into its tenant's share of the log
-(``stream.log_share``). Any other is dropped; a host retransmits until it sees the effect.
+**The problem.** Hosts write to the log when they join, register, report, or claim a group. All
+tenants have the same log, and every server must store and apply each entry. So one tenant's hosts
+must not fill it or delay the others' commands, and one host must not use up its tenant's quota.
+
+**The idea.** A command that would change no row is dropped. Any other has a cost in bytes
+(``stream.log_share.cost_of``), which is counted in four token buckets:
+
+=========  =======  ================================  ==========================================
+bucket     of each  limits                            when it is empty
+=========  =======  ================================  ==========================================
+share      tenant   its bytes over minutes and hours  commands are dropped
+its half   tenant   all but modest senders            only commands of modest senders pass
+pace       tenant   its bytes within a second         commands are dropped
+sender     host     nothing by itself                 the host is no longer *modest*
+=========  =======  ================================  ==========================================
+
+``LogShare`` has the first two. The other half of the share, which only modest senders may use, is
+the *reserve*. The share allows a burst of megabytes, so that a whole fleet can register at once;
+the *pace* spreads that burst out, so that other tenants' commands do not queue behind it. A host
+that is still joining is counted by its invitation.
+
+Dropping is safe, because a host retransmits until it sees the effect. The default tenant has no
+limit.
+
+**An example.** With three servers and the default quotas, each server gives a tenant a share of
+2,333 bytes a second, with a burst of 2 MB. The host 10.66.0.1 registers another endpoint 50 times a
+second, at a cost of 600 bytes each. That is within the pace.
+
+1. After 80 registrations its own bucket is empty, so it is no longer modest.
+2. After about 36 s it has used up the unreserved half of the share. From then on two of its
+   registrations pass in a second.
+3. The host 10.66.0.2 of the same tenant moves, and registers once. It is modest, so its command
+   is paid from the reserve, and passes at once.
 """
 
 from collections import Counter

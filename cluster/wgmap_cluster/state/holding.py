@@ -1,8 +1,33 @@
 """Rules for the mappings of a group's prefixes, which belong to the member that holds it (ADR 26).
 
-No member registers them. They are copies of the holder's own mappings, with its data key, locators
-and TTL, and so they follow its registrations and end with them. ``Hold`` moves them to another
-member in one command; ``responder.holders`` decides when.
+**The problem.** Traffic for a group's prefixes must go to one of its members, and to another after
+a failure. If members registered these prefixes themselves, two of them could take turns at
+overwriting each other, and a delayed registration could undo a failover.
+
+**The idea.** No member registers them. Their mappings are copies of the holder's first own mapping,
+with its data key, locators (endpoints) and TTL, and so they follow its registrations and end with
+them. No other row says who the holder is: it is the peer to which the group's first prefix is
+mapped. The command ``Hold`` rewrites all the copies at once, so to other agents a failover looks
+like a move. ``responder.holders`` decides when to propose it.
+
+A mapping is stored under its ``Place``, which is the pair of a tenant's number and a prefix. Its
+Map-Version (RFC 9302) rises with each change. ``Hold`` names the version that its proposer has
+seen, and so works like a compare-and-swap.
+
+**An example.** The group ``office`` owns 10.66.7.0/24, and its member r1 is the holder::
+
+    prefix         peer  data key  locator    version
+    10.66.0.1/32   r1    r1's      192.0.2.1  1        registered by r1
+    10.66.0.2/32   r2    r2's      192.0.2.2  1        registered by r2
+    10.66.7.0/24   r1    r1's      192.0.2.1  1        a copy of the first row
+
+When r1 falls silent, r2 claims the group, and a responder proposes ``Hold(office, r2, version=1)``.
+That changes one row::
+
+    10.66.7.0/24   r2    r2's      192.0.2.2  2        a copy of the second row
+
+If a third member has claimed the group through another server at the same time, its ``Hold`` names
+version 1 too, and is refused. When r1 returns, its registration touches only 10.66.0.1/32.
 """
 
 from collections.abc import Iterator

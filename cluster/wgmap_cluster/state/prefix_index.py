@@ -1,6 +1,28 @@
 """The indexes of ``State`` that find a prefix's covering and more-specific prefixes.
 
-Neither takes longer because a tenant has many prefixes, or prefixes of many lengths.
+**The problem.** A table is a dictionary by ``Place``: the pair of a tenant's number and a prefix,
+since two tenants may use the same prefix. A dictionary finds only exact matches. But rules also ask
+which prefixes cover a given one, to find its owner, and which lie inside it, to find conflicts.
+Neither search may take longer because a tenant has many prefixes, or prefixes of many lengths.
+
+**The idea.** There is one index for each direction. ``Networks`` is a trie, and leads to the wider
+prefixes. A sorted list, which ``State`` keeps, leads to the narrower ones. A prefix is bytes, first
+its length and then its address. ``sort_key`` moves the length to the end, so that all subnets of a
+prefix directly follow it in the list.
+
+**An example.** A tenant has four prefixes::
+
+    prefix          as bytes        sort key        in the trie
+    10.66.0.0/20    20 10 66  0 0   10 66  0 0 20   yes
+    10.66.2.0/24    24 10 66  2 0   10 66  2 0 24   yes
+    10.66.2.3/32    32 10 66  2 3   10 66  2 3 32   no, it is a single address
+    10.66.16.0/24   24 10 66 16 0   10 66 16 0 24   yes
+
+Who owns 10.66.2.9/32? ``Networks.covering`` yields that prefix itself, then 10.66.2.0/24, then
+10.66.0.0/20. The caller looks each up in its table. The first is not there, so the /24 wins.
+
+What lies inside 10.66.0.0/22? The keys from its ``sort_key``, 10 66 0 0 22, to its ``upper_bound``,
+10 66 3 255 255. Those are the second and the third row.
 """
 
 from collections.abc import Iterator
