@@ -1,5 +1,8 @@
 """The policy jobs (parse, explain, compare), and the child process that runs them.
 
+Tenants write their own policies, and one can be made to take much time or memory. So this work runs
+outside the admin process, where it can be limited.
+
 The child reads a job from stdin, sets its own CPU and memory limits, and writes an ``Answer``. A
 policy is passed as the bytes of ``Document.encode``. Every job loads this module's imports again,
 so they are few.

@@ -1,5 +1,21 @@
 """Evaluates a policy (ACL): which connections one peer may open to another.
 
+A responder needs the answer for every lookup, and a policy may have many rules. So the work is done
+in steps, whose results many peers share:
+
+1. ``Access.party`` reduces a peer to a ``Party``: what the rules can tell about it. Its main part
+   is the ``Profile``, which is equal for peers with the same relevant tags and networks.
+2. ``Access.verdict`` finds the ``Verdict`` for two parties: the traffic that is allowed in each
+   direction, as *flows*. It is about one peer, the *subject*, and for the agent that will be told.
+   Verdicts are cached by profile.
+3. ``Verdict.grants`` turns that into the text for one of the subject's prefixes, which travels in
+   the mapping's record (``wgmap.protocol.grants``).
+
+For example, the only rule allows tcp/5432 from the tag ``web`` to the tag ``db``. The host
+10.66.0.1 has the first tag, and 10.66.0.2 the second. The record of 10.66.0.1 that the database
+gets has the grant "tcp/5432". The record in the other direction has "tcp/5432,reply". Two web hosts
+have no verdict, and are not told of each other.
+
 A peer's *own addresses* are its enrolled prefixes of one address; the others are its *networks*.
 An exit also has the Internet as a network, but only as a destination.
 Rules only add, so the result does not depend on their order, except for the limit MAX_GRANTS.

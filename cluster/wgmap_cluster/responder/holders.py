@@ -1,8 +1,17 @@
 """Failover of groups: answers members' heartbeats, and proposes their claims to be the holder.
 
-``wgmap.protocol.holding`` defines the messages. The members decide when to claim, because each gets
-answers from all servers, whereas a server knows only the heartbeats that it receives itself. A
-server refuses a claim that contradicts those heartbeats, and rate-limits the others.
+Each member of a group sends every server a heartbeat each second, which says whether it is *ready*
+to serve the group's prefixes. The answer names the holder, and says how long that has been silent.
+A standby that should take over puts a *claim* into its heartbeat to one server. That server
+proposes the command ``Hold``, which moves the group's mappings (``state.holding``), and all members
+are told of the new holder. A holder *resigns* by saying that it is no longer ready.
+
+The members decide when to claim, because each gets answers from all servers, whereas a server knows
+only the heartbeats that it receives itself. A server refuses a claim while it has heard from a
+ready holder within SILENCE_S, unless the claimant has just got the group's floating address. It
+rate-limits the other claims.
+
+``wgmap.protocol.holding`` defines the messages. Start reading at ``Holders.serve``.
 """
 
 from collections import Counter

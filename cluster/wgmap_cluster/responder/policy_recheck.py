@@ -1,9 +1,17 @@
 """Finds the subscriptions whose ACL decisions may differ after a change of a policy or of tags.
 
-Subscriptions have no index by agent, so a recheck walks all peers of its tenant, in small steps.
-Changes that arrive meanwhile share the next recheck.
+An agent enforces the grants that came with a peer's mapping. If a rule or a tag changes, the
+mapping stays the same, but the agent must get the new grants. So a *recheck* lists the
+subscriptions that may be affected, each as a pair of the *subject* (the peer that was looked up)
+and the agent. ``notifier`` evaluates the policy for each pair, and notifies the agent if the result
+differs from what was sent.
 
-An agent that was refused a subscription is in every recheck, because its peers are unknown.
+A new policy concerns all subscriptions of its tenant, and a peer's new tags those from and to that
+peer. Subscriptions have no index by agent, so in both cases a recheck walks all peers of the
+tenant, in small steps. Changes that arrive meanwhile share the next recheck.
+
+An agent that was refused a subscription, because of its tenant's quota, is in every recheck: the
+responder does not know which peers it has, and makes it look them all up again.
 """
 
 from collections import defaultdict

@@ -1,7 +1,12 @@
 """Applies the replica's change stream to the responder's tables.
 
-The stream carries either changed rows or a snapshot of all rows. Both yield ``Effects``, from which
-the notifier decides which agents to notify.
+The responder answers from its own copy of the state. The replica keeps that copy current through
+the *change stream* (``stream.messages``), which also brings the lease. The stream carries changed
+rows, or a snapshot of all rows if the responder is new or too far behind.
+
+Both yield ``Effects``, a summary of what has changed for agents, from which ``notifier`` decides
+whom to notify. For a snapshot they are found by comparing the old tables with the new ones.
+Start reading at ``StreamConsumer.apply``.
 """
 
 from collections import Counter

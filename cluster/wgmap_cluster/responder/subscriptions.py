@@ -1,7 +1,7 @@
 """The table of subscriptions: which agents are notified when a subject changes (RFC 9437, 5).
 
-Subscriptions are soft state. They expire with the TTL of the agent's cached mapping, and are lost
-when the responder restarts.
+A *subject* is what an agent has looked up, usually a peer. Subscriptions are soft state. They
+expire with the TTL of the agent's cached mapping, and are lost when the responder restarts.
 
 The table may hold millions of them, so it saves memory in two ways. Most subjects have a single
 subscriber, which is stored without a dictionary. Timestamps that are close share one float object.

@@ -1,4 +1,12 @@
-"""Caches the policy verdicts (ACL decisions) for pairs of peers (``wgmap_cluster.policy``)."""
+"""Tells the responder what a tenant's policy (ACL) allows between two peers.
+
+A *verdict* is the traffic that is allowed between the *subject*, the peer that a record describes,
+and the agent that gets this record. If there is none, the agent is not told of that peer at all.
+
+``wgmap_cluster.policy`` computes verdicts. This module feeds it from the tables, and caches each
+tenant's decoded policy and what its rules can tell about each peer. ``stream_consumer`` drops those
+entries when their rows change. Start reading at ``Verdicts.about``.
+"""
 
 from typing import NamedTuple
 

@@ -1,6 +1,8 @@
 """The ledger, the signer's CA database in SQLite: settings, peers and all valid certificates.
 
-A certificate stays here until the floor passes it, even if its peer is gone or a server refused it,
+The signer does not trust the map servers, so it needs its own record of which names and prefixes it
+has given to whom. A certificate is valid until the *floor*, the lowest accepted serial number,
+rises above its own. It stays here for that long, even if its peer is gone or a server refused it,
 because a server may have kept it. All queries for one signature use an index.
 """
 

@@ -1,8 +1,14 @@
 """The audit trail: numbered rows that record operators' actions and cloned hosts.
 
-Each tenant has one *account*, a quota of rows, for each ``Author``. No account can evict a row of
-another before that is KEPT_S old. A full account evicts its own oldest rows, except that of the
-tenant's own actions: the tenant could so erase what it did, and its commands are refused instead.
+A *clone* is a second host with the keys of another, such as a copied virtual machine.
+
+The trail is limited in size, so new rows evict old ones. Nobody may use that to erase evidence by
+causing many rows. So each tenant has one *account*, a quota of rows, for each ``Author``: the
+cluster's operators, the tenant itself, and hosts that report a clone.
+
+No account can evict a row of another before that is KEPT_S old. A full account evicts its own
+oldest rows. The exception is the account of the tenant's own actions, since the tenant could so
+erase what it did: its commands are refused instead, but for those in NEVER_REFUSED.
 """
 
 from collections import Counter

@@ -1,6 +1,11 @@
 """Rules for shared gateways: the pairs of machines, and the placement and removal of tenants.
 
-``wgmap.protocol.shared_gateways`` has the terms, and ``placements`` the rules for a placed tenant.
+To *place* a tenant on a shared gateway is to give it a slot, which decides its UDP ports, and to
+enrol three peers in it: a group, which is its gateway, and one member for each of the two machines.
+To leave, these peers are deleted one at a time, and the slot is freed last.
+
+``wgmap.protocol.shared_gateways`` has the contract with the machines, and ``placements`` the rules
+for a placed tenant.
 """
 
 from msgspec.structs import replace

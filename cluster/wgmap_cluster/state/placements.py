@@ -1,7 +1,9 @@
 """Checks for a tenant on a shared gateway: of its settings, and of its three *managed* peers.
 
-Those are the gateway's group and its two members: ordinary peers that run on the operator's
-machines. ``check_rows`` protects them by checking the rows that any command would change.
+A tenant's *placement* is its slot on a shared gateway, with the peers that ``gateways`` has
+enrolled for it there: the gateway's group and its two members. They are ordinary peers of the
+tenant, but run on the operator's machines, so the tenant must not change or replace them.
+``check_rows`` protects them by checking the rows that any command would change.
 """
 
 from collections.abc import Collection

@@ -1,13 +1,14 @@
 """The rule that adds the byte counters of relays and shared gateways to the tenants' totals.
 
-A machine reports *readings*: counters that only grow within an *epoch*. Each recent epoch has a row
-with its highest reading, and the totals grow by the excess over that. So a report may be lost,
-repeated, late or sent to several servers, and each byte still counts once.
+A report may be lost, repeated, late or sent to several servers, and each byte must still count
+once. So a machine reports *readings*, the values of counters that only grow. When they are reset, a
+new *epoch* begins. Each recent epoch has a row with its highest reading, and the totals grow by the
+excess over that: readings of 100, 300 and again 100 bytes add 300.
 
-Totals never fall, so an attacker with a seat's token must not be able to inflate them. A seat's
-reading counts only if a link could have carried its excess since that seat's last one for the
-tenant, or else since the tenant's placement. A refused reading changes nothing, so a genuine one
-counts later.
+Totals never fall, so an attacker with the token of a shared gateway's machine (a seat) must not be
+able to inflate them. A seat's reading counts only if a link could have carried its excess since
+that seat's last one for the tenant, or else since the tenant came to the gateway. A refused reading
+changes nothing, so a genuine one counts later.
 """
 
 from collections.abc import Collection, Iterable, Iterator

@@ -1,10 +1,13 @@
 """Authentication over TCP: bearer tokens, and rate limits for requests with and without one.
 
-The guard only finds the caller's rights. ``routing`` decides whether those rights suffice.
+A bearer token is an API token, or the ID token of a person who has signed in with OpenID Connect.
+``Guard`` finds the *principal*, the API token or person behind a request, and with it the caller's
+rights. ``routing`` decides whether those rights suffice.
 
-A refusal ends its connection. A wrong ID token therefore needs a TLS handshake of its own, and the
-rate limit on handshakes (``connections``) also limits the signature checks and read barriers that
-unauthenticated clients can cause.
+An unknown client can cause costly work: the check of an ID token's signature, and a *read barrier*,
+the wait for the log's latest entries in case a token is new. To limit both, a refusal ends its
+connection. Each wrong ID token therefore needs a TLS handshake of its own, and ``connections``
+rate-limits those.
 """
 
 from http import HTTPStatus

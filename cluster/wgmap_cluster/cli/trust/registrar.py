@@ -1,8 +1,11 @@
 """The API requests that set a peer's name, prefixes or key, or that delete or revoke it.
 
-Commands make them only through a ``Registrar``. This one sends them unchanged. With $WGMAP_TRUST,
-the one in ``signing`` adds certificates, so all arguments must come from the operator, never from a
-server.
+In a signed tenant these requests must also issue or end a certificate, and elsewhere they need not.
+So that commands need not know the difference, they make them only through a ``Registrar``.
+
+The one in this module sends them unchanged. If $WGMAP_TRUST names a signing directory, its subclass
+in ``signing`` is used, and certifies the arguments. So all arguments must come from the operator,
+never from a server.
 """
 
 from collections.abc import Mapping

@@ -1,9 +1,18 @@
-"""``wgmap trust renew``: reissue all certificates, and sync the servers' peers to the ledger.
+"""``wgmap trust renew``: reissue all certificates, and so end those of peers that are gone.
 
-The servers' lists can remove a peer from the ledger, but a compromised server could disconnect that
-peer anyway. They add only certificates that the ledger's own key has signed. A run can be
-interrupted and repeated at any point. It renews or reports every peer, because one that it skipped
-would keep all later certificates valid.
+A certificate has no expiry date. A host refuses one whose serial number is below the *floor* in its
+own certificate. A renewal raises the floor to the oldest serial number that a present peer still
+has, and gives every peer a new certificate with that floor.
+
+For example, a, b and c have the serial numbers 10, 20 and 30, and b is revoked. The next renewal
+can raise the floor only to 10, and issues 40 and 50 to a and c. The one after it raises the floor
+to 40, and b's certificate is then refused. So a run renews or reports every peer: one that it
+skipped would keep all later certificates valid.
+
+A run first compares the *ledger*, the signer's database, with the servers' lists of peers and
+invitations. Those lists can remove a peer from the ledger, but a compromised server could
+disconnect that peer anyway. They add only certificates that the ledger's own key has signed. A run
+can be interrupted and repeated at any point. Start reading at ``Renewal.run``.
 """
 
 from dataclasses import dataclass, field

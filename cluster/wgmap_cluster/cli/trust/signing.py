@@ -1,8 +1,14 @@
-"""The registrar of a signed tenant: it adds a certificate to each request that needs one.
+"""Adds certificates to the API requests that enrol or change the peers of a signed tenant.
 
-The operator's input reaches the signer only through ``_typed``. A server's answer can stop a
-command or cause a warning, but supplies no value of a certificate, and only the endpoint of a
-device's file.
+Hosts of a signed tenant believe the signer, not the map servers. So a command such as ``wgmap peer
+set`` has two jobs there: to issue a certificate on the operator's machine (``signing.signer``), and
+to send it to the servers together with the change. ``SigningRegistrar`` does both, in place of the
+plain ``Registrar``, which only sends requests.
+
+A compromised server must not get anything signed. So only what the operator has typed reaches the
+signer, through ``_typed``; the other values come from the signer's own database, the *ledger*. A
+server's answer can stop a command or cause a warning, but supplies no value of a certificate. Of a
+device's WireGuard configuration it supplies only the endpoint.
 """
 
 import re

@@ -11,6 +11,10 @@
 ``ask/TO/FROM``        a request between two servers, and ``reply/TO/FROM`` the reply
 ====================== ===========================================================================
 
+A write that times out may still arrive, and its writer repeats it. The entry's key shows that it is
+a duplicate, but only until a snapshot deletes that key. So the time between two snapshots is a
+numbered *generation*, and a write is valid for a limited number of them.
+
 An entry is named after the generation G that its writer knew, and is accepted only during G and
 G + 1. The snapshot G + 3 was begun after that, so it contains the entry, and deletes it. A write
 that is delayed or repeated is therefore applied at most once: either its key exists, or it is too

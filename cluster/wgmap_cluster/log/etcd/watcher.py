@@ -1,5 +1,8 @@
 """Applies the entries in etcd to the state machine: list, then watch.
 
+To *list* is to read the entries that this server lacks, as of one revision of etcd. To *watch* is
+to have etcd stream the later ones.
+
 One rule covers every irregularity, be it a failover, a compaction, silence or a missing event: list
 again. Only a listing compares etcd with what this server has seen. If etcd has lost entries, the
 server keeps its state, and neither reads nor writes until the right data is back. It must not
