@@ -1,9 +1,9 @@
 """The adapter to PySyncObj, and the only module that touches its internals.
 
-The library holds a server's Raft state, and its tick runs the timers for elections and heartbeats.
-Its storage, messages and transport are replaced (docs/internals/replication.md says why) by
-overriding private methods. So its version is pinned, and importing this module checks the version
-and every private method in use.
+The library holds a server's Raft state, except for the commit index, and its tick runs the timers
+for elections, heartbeats and stepping down. Its storage, messages, transport and commit counting
+are replaced (ADR 3) by overriding private members. So its version is pinned, and importing this
+module checks the version and every private method in use.
 
 The import also patches the library for the whole process, without any state of a single server. It
 disables pickle, and installs a clock that counts suspended time and that simulations can replace.
@@ -125,9 +125,6 @@ class _Journal(Journal):  # type: ignore[misc]
     def __len__(self) -> int:
         return len(self._wal.entries)
 
-    def setRaftCommitIndex(self, raftCommitIndex: int) -> None:  # noqa: N802, N803
-        self._wal.commit = raftCommitIndex
-
     def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:  # noqa: N802, N803
         self._wal.set_term(term, votedForNodeId)
 
@@ -192,14 +189,13 @@ class RaftCore(SyncObj):  # type: ignore[misc]
         self._SyncObj__raftLog = _Journal(wal)
         self.term = max(wal.term, wal.last_term)
         self.voted_for = wal.vote
-        self.commit_index = wal.commit
+        self.commit_index = wal.commit  # Only advance_commit changes it.
         self.last_applied = wal.first
         self._SyncObj__needLoadDumpFile = False
 
     # State on all servers (Raft paper, figure 2).
     term: int = _private("raftCurrentTerm")
     voted_for: str | None = _private("votedForNodeId")
-    commit_index: int = _private("raftCommitIndex")
     last_applied: int = _private("raftLastApplied")
 
     # State on the leader. The keys are the library's Node objects, whose ``id`` is a server's name.
@@ -296,7 +292,7 @@ class RaftCore(SyncObj):  # type: ignore[misc]
         self._SyncObj__newAppendEntriesTime = now() + self.settings.heartbeat_s
 
     def library_tick(self) -> None:
-        """Run one step of PySyncObj's main loop: elections, commit, apply and heartbeats."""
+        """Run one step of PySyncObj's main loop: its timers, and the hooks that are due."""
         self.conf.leaderFallbackTimeout = self.timeouts.fallback_s
         self._onTick(0)
 
@@ -317,6 +313,10 @@ class RaftCore(SyncObj):  # type: ignore[misc]
         """Send entries or heartbeats to all followers."""
         raise NotImplementedError
 
+    def update_commit_index(self) -> None:
+        """On the leader, commit the entries that a quorum has on disk."""
+        raise NotImplementedError
+
     def apply_committed(self) -> None:
         """Apply committed entries to the state machine."""
         raise NotImplementedError
@@ -325,7 +325,14 @@ class RaftCore(SyncObj):  # type: ignore[misc]
         """Take a snapshot or compact the log, if either is due."""
         raise NotImplementedError
 
-    # Overrides of the library's private methods.
+    # Overrides of the library's private members.
+
+    # The library's tick counts replicas for the entries after its own commit index. That count
+    # includes the leader's unsynced entries, which a power loss can undo, and no method can be
+    # overridden to stop it. So the library's index is separate from ``commit_index``: it always
+    # reads as the end of the log, which leaves nothing to count, and writes to it are discarded.
+    _SyncObj__raftCommitIndex = property(attrgetter("wal.last"), lambda _self, _index: None)
+
     def _SyncObj__generateRaftTimeout(self) -> float:  # noqa: N802
         return self.rng.uniform(self.timeouts.election_min_s, self.timeouts.election_max_s)
 
@@ -345,8 +352,10 @@ class RaftCore(SyncObj):  # type: ignore[misc]
 
     def _SyncObj__onBecomeLeader(self) -> None:  # noqa: N802
         super()._SyncObj__onBecomeLeader()
-        # In this same tick the library counts the no-op entry as stored on this server.
+        # A single server is elected within one tick. Its new term must be on disk before it sends
+        # entries to a learner, and no reply is needed to commit its no-op entry.
         self.wal.sync()
+        self.update_commit_index()
 
     def _checkCommandsToApply(self) -> None:  # noqa: N802
         """Do nothing: ``Proposals`` replaces the library's command queue."""

@@ -35,6 +35,34 @@ def test_only_append_entries_is_sent_before_the_leaders_fsync() -> None:
     assert ended == forwarded == []
 
 
+@pytest.mark.parametrize("names", ["a", "abc"])
+def test_an_unsynced_entry_is_not_committed_in_any_order_of_a_ticks_steps(names: str) -> None:
+    """The quorum needs the leader's own copy here, which PySyncObj would count before the fsync."""
+    rig = Rig(names)
+    leader = rig.elect("a")
+    committed = leader.commit_index
+    rig.propose("a", b"x")
+    leader.proposals.dispatch()
+    if "b" in names:
+        reply = AppendReply(leader.term, leader.as_leader.round, success=True, at=committed + 1)
+        leader.as_leader.on_append_reply("b", reply)
+    for step in (leader.library_tick, leader.update_commit_index, leader.library_tick):
+        step()
+        assert leader.commit_index == leader.wal.commit == committed
+    leader.wal.sync()
+    leader.library_tick()
+    assert leader.commit_index == committed
+    leader.update_commit_index()
+    assert leader.commit_index == leader.wal.commit == committed + 1
+
+
+def test_a_single_server_commits_its_no_op_entry_in_the_tick_of_its_election() -> None:
+    node = Rig("a").nodes["a"]
+    node.tick()
+    assert node.is_leader
+    assert node.last_applied == node.noop_index == node.wal.synced
+
+
 def test_followers_may_commit_an_entry_whose_leader_crashed_before_its_fsync() -> None:
     """The followers may commit the entry. The old leader loses it, but keeps term and vote."""
     rig = Rig()
