@@ -1,4 +1,4 @@
-"""Demonstrate a defect of the unmodified PySyncObj. The argument is its number, such as P1.
+"""Demonstrate a defect of the unmodified PySyncObj. The argument is its name in ``PROOFS``.
 
 Exit code 0 means that the defect appeared. After exit code 1, review our workaround for it. This
 needs its own process, because our Raft layer replaces some of the library's globals.
@@ -132,8 +132,8 @@ def separate(net: Net, servers: dict[str, Any], name: str) -> None:
     net.forget(name)
 
 
-def p1() -> bool:
-    """Show defect P1: retransmitted entries truncate acknowledged ones."""
+def needless_truncation() -> bool:
+    """Show that retransmitted entries truncate acknowledged ones."""
     net, servers = three()
     a = servers["A"]
     b = servers["B"]
@@ -149,8 +149,8 @@ def p1() -> bool:
     return bool(before > 50 and b.last < before)
 
 
-def p2() -> bool:
-    """Show defect P2: a rejoining leader commits its own entries without log matching."""
+def unmatched_commit() -> bool:
+    """Show that a rejoining leader commits its own entries without log matching."""
     net, servers = three(logCompactionMinEntries=10)
     a = servers["A"]
     b = servers["B"]
@@ -182,8 +182,8 @@ def p2() -> bool:
     return seen or 0 in results
 
 
-def p3() -> bool:
-    """Show defect P3: a snapshot that is newer than the journal's head clears the journal."""
+def cleared_journal() -> bool:
+    """Show that a snapshot that is newer than the journal's head clears the journal."""
     net, servers = three()
     a = servers["A"]
     b = servers["B"]
@@ -201,8 +201,8 @@ def p3() -> bool:
     return bool(again.last < b.last)
 
 
-def p4() -> bool:
-    """Show defect P4: a kill during compaction loses the log."""
+def in_place_compaction() -> bool:
+    """Show that a kill during compaction loses the log."""
     for milliseconds in (5, 10, 20, 30, 50):
         path = BASE / f"j{milliseconds}"
         ready = BASE / f"r{milliseconds}"
@@ -225,8 +225,8 @@ def p4() -> bool:
     return False
 
 
-def p5() -> bool:
-    """Show defect P5: a restarted server takes another request's answer for its own."""
+def reused_request_ids() -> bool:
+    """Show that a restarted server takes another request's answer for its own."""
     net, servers = three()
     servers["B"].put("old", 1, callback=lambda *_: None)
     servers["B"].step()
@@ -240,8 +240,8 @@ def p5() -> bool:
     return bool(new["request_id"] == pickle.loads(old)["request_id"])
 
 
-def p6() -> bool:
-    """Show defect P6: an acknowledgement of an old term commits an entry."""
+def stale_acknowledgement() -> bool:
+    """Show that an acknowledgement of an old term commits an entry."""
     net = Net()
     a = Server(net, "A", "ABCDE")
     a._SyncObj__setCurrentTerm(2, None)
@@ -257,8 +257,8 @@ def p6() -> bool:
     return bool(a.raftCommitIndex >= index)
 
 
-def p7() -> bool:
-    """Show defect P7: a journal without a dump file loses everything at a restart."""
+def missing_snapshot() -> bool:
+    """Show that a journal without a dump file loses everything at a restart."""
     changes = {"fullDumpFile": None, "logCompactionMinEntries": 10}
     server = Server(Net(), "A", "A", **changes)
     server.elect()
@@ -273,8 +273,8 @@ def p7() -> bool:
     return len(again.values) < len(server.values)
 
 
-def p8() -> bool:
-    """Show defect P8: a corrupt dump file is ignored."""
+def ignored_corruption() -> bool:
+    """Show that a corrupt dump file is ignored."""
     server = Server(Net(), "A", "A", logCompactionMinEntries=10)
     server.elect()
     for number in range(40):
@@ -290,8 +290,8 @@ def p8() -> bool:
     return bool(again._isLeader()) and len(again.values) < len(server.values)
 
 
-def p9() -> bool:
-    """Show defect P9: a callback never fires if a snapshot skips its index."""
+def lost_callback() -> bool:
+    """Show that a callback never fires if a snapshot skips its index."""
     net, servers = three(logCompactionMinEntries=10)
     a = servers["A"]
     b = servers["B"]
@@ -317,8 +317,8 @@ def p9() -> bool:
     return not results and b.raftLastApplied >= a.raftLastApplied - 1
 
 
-def p10() -> bool:
-    """Show defect P10: an exception in apply wedges the server."""
+def blocked_apply() -> bool:
+    """Show that an exception in apply wedges the server."""
     server = Server(Net(), "A", "A")
     server.elect()
     for _ in range(3):
@@ -333,8 +333,8 @@ def p10() -> bool:
     return raised > 1
 
 
-def p11() -> bool:
-    """Show defect P11: an entry near the batch size raises in the follower."""
+def oversized_entry() -> bool:
+    """Show that an entry near the batch size raises in the follower."""
     for size in (65_400, 65_500, 131_030):
         net, servers = three()
         servers["A"].put("k", os.urandom(size))
@@ -347,8 +347,8 @@ def p11() -> bool:
     return False
 
 
-def p12() -> bool:
-    """Show defect P12: an old leader catches up by only one entry for each heartbeat."""
+def slow_backtracking() -> bool:
+    """Show that an old leader catches up by only one entry for each heartbeat."""
     net, servers = three()
     a, b, c = (servers[name] for name in "ABC")
     separate(net, servers, "A")
@@ -373,8 +373,8 @@ def p12() -> bool:
     return rounds > 30
 
 
-def p13() -> bool:
-    """Show defect P13: a duplicate snapshot rolls the log back."""
+def snapshot_rollback() -> bool:
+    """Show that a duplicate snapshot rolls the log back."""
     net, servers = three(logCompactionMinEntries=30)
     a = servers["A"]
     b = servers["B"]
@@ -400,8 +400,22 @@ def p13() -> bool:
 
 
 PROOFS: dict[str, Callable[[], bool]] = {
-    proof.__name__.upper(): proof
-    for proof in (p1, p2, p3, p4, p5, p6, p7, p8, p9, p10, p11, p12, p13)
+    proof.__name__: proof
+    for proof in (
+        needless_truncation,
+        unmatched_commit,
+        cleared_journal,
+        in_place_compaction,
+        reused_request_ids,
+        stale_acknowledgement,
+        missing_snapshot,
+        ignored_corruption,
+        lost_callback,
+        blocked_apply,
+        oversized_entry,
+        slow_backtracking,
+        snapshot_rollback,
+    )
 }
 
 

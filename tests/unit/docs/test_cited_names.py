@@ -41,7 +41,7 @@ def test_every_file_module_and_test_that_a_document_cites_exists(path: Path) -> 
 
 
 def test_the_check_detects_a_cited_name_that_does_not_exist() -> None:
-    there = "`raft/wal.py`, `wgmap_cluster.log.raft`, `raft/test_defects.py::test_p4_...`"
+    there = "`raft/wal.py`, `wgmap_cluster.log.raft`, `raft/test_defects.py::test_a_kill_...`"
     gone = "`cluster/wgmap_cluster/gone`, `wgmap_cluster.gone`, `raft/gone.py`, `test_gone`"
     assert missing(there) == []
     assert missing(gone) == [

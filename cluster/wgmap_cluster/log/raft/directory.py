@@ -52,7 +52,7 @@ def load(
 
     Until an empty log has received a configuration, the other ``known`` servers count as the
     members. So this server has no vote, and cannot found a cluster with other empty ones. Raises
-    LogError if one of the files is missing although the other depends on it (P7).
+    LogError if one of the files is missing although the other depends on it.
     """
     meta = snapshots.meta
     disk_id = wal.disk_ids[OWN_DISK]
@@ -76,7 +76,7 @@ def load(
 
 
 def align_with_snapshot(wal: WriteAheadLog, meta: SnapshotMeta) -> None:
-    """Keep the log if it contains the snapshot's last entry (P3); otherwise restart it there.
+    """Keep the log if it contains the snapshot's last entry; otherwise restart it there.
 
     See the Raft paper, figure 13. Raises LogError if there is a gap between snapshot and log.
     """

@@ -5,7 +5,7 @@ PySyncObj's pickle would let anyone who reaches the port run code. Indexes start
 elections' terms; the entries with which a cluster is founded have term 0.
 
 Replies to the leader carry the term and round of their request. Without the term, an
-acknowledgement from an old term could commit an entry (P6). ``replication.Leader`` explains rounds.
+acknowledgement from an old term could commit an entry. ``replication.Leader`` explains rounds.
 """
 
 from typing import Annotated, TypeAlias

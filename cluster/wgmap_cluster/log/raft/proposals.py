@@ -5,7 +5,7 @@ each entry. When that index is applied, the term shows whether the entry survive
 completes by its deadline as APPLIED, NOT_APPLIED or UNKNOWN.
 
 In PySyncObj, request IDs restart at 0, so a restarted server can mistake another request's success
-for its own (P5), and some callbacks never fire (P9). See the package's docstring for these numbers.
+for its own, and some callbacks never fire.
 """
 
 from collections import deque
@@ -81,7 +81,7 @@ class Proposals:
         self._forwarded: list[tuple[str, Propose]] = []  # received from followers in this tick
         self._waiting_at: dict[int, list[int]] = {}  # log index -> requests appended there
         self._completed: list[tuple[Callback, Proposal]] = []
-        # A random start keeps request IDs unique across restarts (P5).
+        # A random start keeps request IDs unique across restarts.
         self._next_id = core.rng.getrandbits(48) << 14
 
     def add(self, command: bytes, deadline: float, callback: Callback) -> None:

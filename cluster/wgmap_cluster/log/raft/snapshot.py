@@ -2,7 +2,7 @@
 
 A thread writes the file, and a rename puts it in place. A file from the disk or from the leader is
 verified completely before it is used; a thread loads the leader's. A corrupt file is an error,
-which PySyncObj ignores (P8).
+which PySyncObj ignores.
 
     file:  "wgmapsn1", then frames
     frame: length u32 | CRC-32 of the data of all frames so far u32 | data

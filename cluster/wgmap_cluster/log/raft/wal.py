@@ -1,7 +1,7 @@
 """The write-ahead log: Raft's persistent state (term, vote and entries) in an append-only file.
 
 It replaces PySyncObj's journal, which has no checksums and no fsync, forgets the vote, and is
-compacted in place, so that a kill during compaction loses the log (P4).
+compacted in place, so that a kill during compaction loses the log.
 
     file:   "wgmapwal" | version u32 | nonce u64, then batches
     batch:  "WGB1" | length u32 | own offset u64 | CRC of payload u32 | CRC of header u32 | payload
@@ -324,7 +324,7 @@ class WriteAheadLog(LogImage):
         self._rewrite([(PLACEHOLDER, index, term)])
 
     def _rewrite(self, entries: list[Entry]) -> None:
-        """Replace the file atomically (P4): write a new file, sync it, and rename it durably."""
+        """Replace the file atomically: write a new file, sync it, and rename it durably."""
         self.close()
         self._buffer.clear()
         self.nonce = int.from_bytes(os.urandom(8), "little")

@@ -1,18 +1,18 @@
 """Our layer fixes each of these defects of PySyncObj.
 
-P1   An append truncates whatever follows it, even without a conflict.
-P2   Messages that do not match the log raise the commit index.
-P3   A snapshot that is newer than the journal's first entry clears the journal.
-P4   Compaction rewrites the journal in place.
-P5   Request IDs restart at 0.
-P6   Acknowledgements carry no term.
-P7   A journal without a snapshot loses everything.
-P8   A damaged snapshot is ignored.
-P9   Some callbacks never fire.
-P10  An exception in apply blocks the server permanently, and silently.
-P11  Entries near the batch size raise an exception.
-P12  The leader goes back only one entry per heartbeat.
-P13  Installing a snapshot a second time rolls the state back.
+needless_truncation    An append truncates whatever follows it, even without a conflict.
+unmatched_commit       Messages that do not match the log raise the commit index.
+cleared_journal        A snapshot newer than the journal's first entry clears the journal.
+in_place_compaction    Compaction rewrites the journal in place.
+reused_request_ids     Request IDs restart at 0.
+stale_acknowledgement  Acknowledgements carry no term.
+missing_snapshot       A journal without a snapshot loses everything.
+ignored_corruption     A damaged snapshot is ignored.
+lost_callback          Some callbacks never fire.
+blocked_apply          An exception in apply blocks the server permanently, and silently.
+oversized_entry        Entries near the batch size raise an exception.
+slow_backtracking      The leader goes back only one entry per heartbeat.
+snapshot_rollback      Installing a snapshot a second time rolls the state back.
 
 tests/integration/test_pysyncobj_defects.py shows that the library alone still has them.
 """
@@ -41,7 +41,7 @@ def commit_many(rig: Rig, leader: str, count: int, names: str, prefix: bytes = b
     assert all(result[0].outcome is Outcome.APPLIED for result in done)
 
 
-def test_p1_retransmitted_entries_do_not_truncate_the_followers_log() -> None:
+def test_retransmitted_entries_do_not_truncate_the_followers_log() -> None:
     rig = Rig()
     leader = rig.elect("a")
     node = rig.nodes["b"]
@@ -61,7 +61,7 @@ def test_p1_retransmitted_entries_do_not_truncate_the_followers_log() -> None:
     assert node.wal.last == acknowledged
 
 
-def test_p1_a_conflicting_entry_truncates_the_log_only_from_its_index() -> None:
+def test_a_conflicting_entry_truncates_the_log_only_from_its_index() -> None:
     rig = Rig()
     rig.elect("a")
     rig.isolate("a")
@@ -78,7 +78,7 @@ def test_p1_a_conflicting_entry_truncates_the_log_only_from_its_index() -> None:
     assert rig.machines["a"].commands == [b"c0", b"c1"]
 
 
-def test_p2_a_deposed_leader_applies_no_uncommitted_entry_while_receiving_a_snapshot() -> None:
+def test_a_deposed_leader_applies_no_uncommitted_entry_while_receiving_a_snapshot() -> None:
     rig = Rig(settings=Settings(snapshot_entries=20, retain_entries=2, chunk_bytes=64))
     rig.elect("a")
     rig.isolate("a")
@@ -101,7 +101,7 @@ def test_p2_a_deposed_leader_applies_no_uncommitted_entry_while_receiving_a_snap
     assert {result[0].outcome for result in lost} <= {Outcome.UNKNOWN, Outcome.NOT_APPLIED}
 
 
-def test_p3_a_restart_between_snapshot_and_compaction_keeps_the_later_entries() -> None:
+def test_a_restart_between_snapshot_and_compaction_keeps_the_later_entries() -> None:
     rig = Rig()
     rig.elect("a")
     commit_many(rig, "a", 50, "abc")
@@ -117,7 +117,7 @@ def test_p3_a_restart_between_snapshot_and_compaction_keeps_the_later_entries() 
     assert rig.machines["b"].commands == rig.machines["a"].commands
 
 
-def test_p4_a_kill_during_compaction_leaves_the_old_log_or_the_new_one() -> None:
+def test_a_kill_during_compaction_leaves_the_old_log_or_the_new_one() -> None:
     for operation in range(4):
         rig = Rig("a", Settings(snapshot_entries=10**9, retain_entries=5))
         rig.elect("a", "a")
@@ -133,7 +133,7 @@ def test_p4_a_kill_during_compaction_leaves_the_old_log_or_the_new_one() -> None
         assert len(rig.machines["a"].commands) == 40
 
 
-def test_p5_a_reply_to_a_proposal_from_before_a_restart_completes_no_new_proposal() -> None:
+def test_a_reply_to_a_proposal_from_before_a_restart_completes_no_new_proposal() -> None:
     rig = Rig()
     rig.elect("a")
     rig.run(0.1)
@@ -156,7 +156,7 @@ def test_p5_a_reply_to_a_proposal_from_before_a_restart_completes_no_new_proposa
     assert new[0].outcome is Outcome.UNKNOWN
 
 
-def test_p6_an_acknowledgement_of_an_old_term_does_not_count() -> None:
+def test_an_acknowledgement_of_an_old_term_does_not_count() -> None:
     rig = Rig("abcde")
     leader = rig.elect("a")
     rig.isolate("a")
@@ -170,7 +170,7 @@ def test_p6_an_acknowledgement_of_an_old_term_does_not_count() -> None:
     assert leader.commit_index == commit
 
 
-def test_p7_startup_fails_if_the_snapshot_or_the_write_ahead_log_is_missing() -> None:
+def test_startup_fails_if_the_snapshot_or_the_write_ahead_log_is_missing() -> None:
     rig = Rig("a", Settings(snapshot_entries=10, retain_entries=2))
     rig.elect("a", "a")
     commit_many(rig, "a", 30, "a")
@@ -186,7 +186,7 @@ def test_p7_startup_fails_if_the_snapshot_or_the_write_ahead_log_is_missing() ->
         rig.boot("a")  # the refusal wrote nothing, so a second start fails too
 
 
-def test_p8_a_broken_snapshot_stops_the_server() -> None:
+def test_a_broken_snapshot_stops_the_server() -> None:
     rig = Rig("a", Settings(snapshot_entries=10, retain_entries=2))
     rig.elect("a", "a")
     commit_many(rig, "a", 30, "a")
@@ -197,7 +197,7 @@ def test_p8_a_broken_snapshot_stops_the_server() -> None:
         rig.boot("a")
 
 
-def test_p9_a_proposal_completes_as_unknown_when_a_snapshot_covers_its_index() -> None:
+def test_a_proposal_completes_as_unknown_when_a_snapshot_covers_its_index() -> None:
     rig = Rig(settings=Settings(snapshot_entries=20, retain_entries=2))
     rig.elect("a")
     rig.run(0.1)
@@ -217,7 +217,7 @@ def test_p9_a_proposal_completes_as_unknown_when_a_snapshot_covers_its_index() -
 
 
 @pytest.mark.parametrize("entry", [b"\x00raise", b"\x09"], ids=["an exception", "an unknown kind"])
-def test_p10_an_entry_that_cannot_be_applied_stops_the_server_and_is_named(entry: bytes) -> None:
+def test_an_entry_that_cannot_be_applied_stops_the_server_and_is_named(entry: bytes) -> None:
     rig = Rig()
     leader = rig.elect("a")
     index = leader.wal.last + 1
@@ -228,7 +228,7 @@ def test_p10_an_entry_that_cannot_be_applied_stops_the_server_and_is_named(entry
 
 
 @pytest.mark.parametrize("size", [32 * 1024, 65_400, 65_500, 131_030])
-def test_p11_an_entry_near_or_over_the_batch_size_is_replicated(size: int) -> None:
+def test_an_entry_near_or_over_the_batch_size_is_replicated(size: int) -> None:
     rig = Rig()
     rig.elect("a")
     result = rig.propose("a", b"x" * size)
@@ -237,7 +237,7 @@ def test_p11_an_entry_near_or_over_the_batch_size_is_replicated(size: int) -> No
     assert rig.machines["c"].commands == [b"x" * size]
 
 
-def test_p12_a_deposed_leaders_diverged_log_is_repaired_in_a_few_round_trips() -> None:
+def test_a_deposed_leaders_diverged_log_is_repaired_in_a_few_round_trips() -> None:
     rig = Rig()
     rig.elect("a")
     rig.isolate("a")
@@ -256,7 +256,7 @@ def test_p12_a_deposed_leaders_diverged_log_is_repaired_in_a_few_round_trips() -
     assert rounds <= 4
 
 
-def test_p13_a_duplicate_snapshot_does_not_roll_the_state_back() -> None:
+def test_a_duplicate_snapshot_does_not_roll_the_state_back() -> None:
     rig = Rig(settings=Settings(snapshot_entries=20, retain_entries=2))
     leader = rig.elect("a")
     rig.isolate("b")
