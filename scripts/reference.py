@@ -77,7 +77,7 @@ def configuration() -> str:
         " directory comes from `wgmap-agent join` or `wgmap peer add`, has all required keys, and"
         " follows the map servers. `agent.toml` is yours, is optional, and takes precedence.\n\n"
         + "\n".join(sections(AgentConfig, ""))
-        + "\n## wgmap-agent supervise\n\n`wgmap-agent enable-tenants` writes this file.\n\n"
+        + "\n## wgmap-agent supervise\n\n`wgmap-agent enable-shared-gateway` writes this file.\n\n"
         + "\n".join(sections(TenantsConfig, ""))
     )
 

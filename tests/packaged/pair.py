@@ -94,7 +94,7 @@ class Pair:
 
     def _enable(self, machine: Machine, seat: int, config: Path) -> None:
         machine.run(
-            f"wgmap-agent enable-tenants --config {config} --gateway edge --seat {seat}"
+            f"wgmap-agent enable-shared-gateway --config {config} --gateway edge --seat {seat}"
             f" --server https://{self.site.ms1.address}:8443 --ca {CERTIFICATE}"
             f" --token-file /run/edge-{seat}.token --resolver {PUBLIC}"
             " --client-network 192.0.2.32/27",

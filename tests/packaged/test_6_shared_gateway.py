@@ -267,7 +267,7 @@ def test_a_wiped_machine_returns_and_failovers_preserve_the_usage_counters(pair:
 
     pair.start_standby()
     fail_over(pair.standby)
-    pair.first.run("wgmap-agent disable-tenants")
+    pair.first.run("wgmap-agent disable-shared-gateway")
     assert [pair.remains(tenant) for tenant in pair.tenants] == [[], [], []]
     pair.first.run("systemctl enable --now wgmap-tenants")
     pair.wait_until_served()

@@ -164,7 +164,7 @@ def test_a_revoked_gateway_token_is_reissued_only_with_overwrite(fleet: Fleet) -
 def test_a_retired_machine_gives_up_the_address_and_stays_retired(fleet: Fleet) -> None:
     fleet.until(lambda: len(owners(fleet)) == 1, "one machine has the address")
     [owner] = owners(fleet)
-    fleet.on(owner, "wgmap-agent disable-tenants")
+    fleet.on(owner, "wgmap-agent disable-shared-gateway")
     assert " ".join(OVERWRITE) in fleet.try_play("shared_gateways", "--limit", owner).error(owner)
     assert fleet.on(owner, "pgrep -l 'wireguard|dnsmasq|wgmap'; ip netns", check=False) == ""
     fleet.until(lambda: owners(fleet) not in ([], [owner], [*SEATS]), "the address moves")

@@ -6,7 +6,7 @@ SECTIONS = {
     "This host": ("join", "status", "exit-node", "rotate-key", "down"),
     "Troubleshooting": ("doctor", "trace", "resolve", "forget"),
     "Site-to-site routers and gateways": ("enable-forwarding", "enable-gateway", "ready"),
-    "Shared gateways": ("enable-tenants", "tenants", "disable-tenants"),
+    "Shared gateways": ("enable-shared-gateway", "tenants", "disable-shared-gateway"),
     "Manual setup and containers": ("run", "check-config", "keygen"),
 }
 
@@ -35,10 +35,10 @@ EXAMPLES = {
     "enable-gateway": (
         Example("Serve the group's devices", "wgmap-agent enable-gateway < access.key"),
     ),
-    "enable-tenants": (
+    "enable-shared-gateway": (
         Example(
             "Make this the first machine of the shared gateway edge",
-            "wgmap-agent enable-tenants --gateway edge --seat 1 --ca api.crt \\\n"
+            "wgmap-agent enable-shared-gateway --gateway edge --seat 1 --ca api.crt \\\n"
             "  --server https://192.0.2.1:8443 --token-file edge.token < edge.key",
         ),
     ),

@@ -284,7 +284,7 @@ def enable_gateway(resolvers: tuple[IPAddress, ...], config: Path) -> None:
     print_result(status, f"The gateway runs, also after a reboot: {description}.")
 
 
-@program.command("enable-tenants")
+@program.command("enable-shared-gateway")
 @click.option("--gateway", metavar="NAME", help="The name of the shared gateway.")
 @click.option("--seat", type=int, metavar="N", help="1 or 2, as in the machine's token.")
 @click.option(
@@ -311,7 +311,7 @@ def enable_gateway(resolvers: tuple[IPAddress, ...], config: Path) -> None:
     help="A private or directly connected network with customers' hosts or devices. Repeatable.",
 )
 @tenants_config_option
-def enable_tenants(config: Path, **options: object) -> None:
+def enable_shared_gateway(config: Path, **options: object) -> None:
     """Serve all tenants of a shared gateway, with its private key from standard input.
 
     This checks the key and the token, saves the settings, and starts the supervisor. The first
@@ -334,9 +334,9 @@ def enable_tenants(config: Path, **options: object) -> None:
     print_result({"running": is_running}, text)
 
 
-@program.command("disable-tenants")
+@program.command("disable-shared-gateway")
 @tenants_config_option
-def disable_tenants(config: Path) -> None:
+def disable_shared_gateway(config: Path) -> None:
     """Stop serving a shared gateway's tenants, and remove their namespaces from this machine.
 
     This ends their sessions here, so move the floating address first. The settings and keys stay.
@@ -347,6 +347,20 @@ def disable_tenants(config: Path) -> None:
         progress.say("removing the tenants")
         tenants.disable(config)
     print_result({"running": False}, "This machine serves no tenants, also after a reboot.")
+
+
+def _add_hidden_name(command: click.Command, name: str) -> None:
+    """Make ``command`` also run as ``name``, which the help does not list."""
+    params = list(command.params)  # a copy, because finalize adds options to each command's list
+    alias = click.Command(
+        name, callback=command.callback, params=params, help=command.help, hidden=True
+    )
+    program.add_command(alias)
+
+
+# These are the names of release 0.3. Operators' scripts and the Ansible roles still use them.
+_add_hidden_name(enable_shared_gateway, "enable-tenants")
+_add_hidden_name(disable_shared_gateway, "disable-tenants")
 
 
 @program.command("supervise", hidden=True)

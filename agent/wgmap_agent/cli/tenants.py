@@ -1,4 +1,4 @@
-"""``wgmap-agent enable-tenants``: makes this machine one of a shared gateway's pair.
+"""``wgmap-agent enable-shared-gateway``: makes this machine one of a shared gateway's pair.
 
 Nothing is saved before the servers have accepted the token, the key and the seat. Running the
 command again is safe, and keeps the settings for which it has no option.
@@ -79,7 +79,9 @@ def _mark_disabled(path: Path, *, is_disabled: bool) -> None:
     marker = path.with_suffix(".disabled")
     try:
         if is_disabled:
-            marker.write_text("Written by wgmap-agent disable-tenants; enable-tenants undoes it.\n")
+            marker.write_text(
+                "Written by wgmap-agent disable-shared-gateway; enable-shared-gateway undoes it.\n"
+            )
         else:
             marker.unlink(missing_ok=True)
     except OSError as error:

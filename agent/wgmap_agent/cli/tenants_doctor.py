@@ -59,7 +59,9 @@ def _check_clients(config: TenantsConfig) -> Finding:
     if clients := unanswered.read(config.client_networks):
         return warned("clients", unanswered.describe(clients), unanswered.FIX)
     networks = ", ".join(["the Internet", *map(str, config.client_networks)])
-    others = "other private or directly connected networks need enable-tenants --client-network"
+    others = (
+        "other private or directly connected networks need enable-shared-gateway --client-network"
+    )
     return passed("clients", f"answered in {networks}; {others}")
 
 

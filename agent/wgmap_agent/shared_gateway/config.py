@@ -1,4 +1,4 @@
-"""The configuration file of a shared gateway's machine, which ``enable-tenants`` writes."""
+"""The configuration file of a shared gateway's machine, which ``enable-shared-gateway`` writes."""
 
 from ipaddress import IPv4Address
 from pathlib import Path

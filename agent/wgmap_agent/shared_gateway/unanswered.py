@@ -19,7 +19,7 @@ from wgmap_agent.shared_gateway.machine_table import NAME
 MAX_NAMED = 3  # addresses in one sentence
 FIX = (
     "if customers are there, add their network to client_networks on both machines: with"
-    " enable-tenants --client-network, or in Ansible's shared_gateway_client_networks"
+    " enable-shared-gateway --client-network, or in Ansible's shared_gateway_client_networks"
 )
 
 

@@ -207,11 +207,11 @@ class SharedGateway:
             machine.start()
 
     def enable(self, machine: Machine, seat: int, key: PrivateKey) -> None:
-        """Configure a machine as one seat of the shared gateway, with ``enable-tenants``."""
+        """Configure a machine as one seat of the shared gateway, with ``enable-shared-gateway``."""
         clients = self.lab.plan.bare[BARE_HOSTS - 1 :]
         machine.namespace.run(
             shell.program("wgmap-agent"),
-            "enable-tenants",
+            "enable-shared-gateway",
             f"--gateway={NAME}",
             f"--seat={seat}",
             *(f"--server={url}" for url in self._urls),

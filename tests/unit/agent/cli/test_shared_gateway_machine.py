@@ -1,4 +1,4 @@
-"""``enable-tenants`` and ``doctor`` on a machine of a shared gateway, without servers."""
+"""``enable-shared-gateway`` and ``doctor`` on a machine of a shared gateway, without servers."""
 
 import io
 from ipaddress import ip_network
@@ -35,7 +35,7 @@ def config(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def enable(config: Path, *options: str) -> int:
-    return main.main(["enable-tenants", f"--config={config}", *options])
+    return main.main(["enable-shared-gateway", f"--config={config}", *options])
 
 
 def set_up(config: Path) -> None:
@@ -43,7 +43,7 @@ def set_up(config: Path) -> None:
     assert enable(config, *options) == 0
 
 
-def test_first_enable_tenants_names_missing_options_and_warns_of_blocked_traffic(
+def test_first_enable_shared_gateway_names_missing_options_and_warns_of_blocked_traffic(
     config: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert enable(config) != 0
@@ -54,7 +54,7 @@ def test_first_enable_tenants_names_missing_options_and_warns_of_blocked_traffic
     assert "--client-network" in printed
 
 
-def test_a_later_enable_tenants_changes_only_the_given_setting(config: Path) -> None:
+def test_a_later_enable_shared_gateway_changes_only_the_given_setting(config: Path) -> None:
     set_up(config)
     before = read(config)
     assert enable(config, "--client-network=100.64.0.0/10") == 0
@@ -94,7 +94,7 @@ def test_doctor_warns_that_exits_forward_nothing_with_only_an_ipv6_default_route
     assert "exit" in [each.check for each in findings if each.verdict != "ok"]
 
 
-def test_enable_tenants_without_options_does_not_rewrite_the_files(config: Path) -> None:
+def test_enable_shared_gateway_without_options_does_not_rewrite_the_files(config: Path) -> None:
     set_up(config)
     text = f"# a comment\n{config.read_text()}"
     config.write_text(text)
@@ -103,12 +103,13 @@ def test_enable_tenants_without_options_does_not_rewrite_the_files(config: Path)
     assert (config.read_text(), config.with_suffix(".token").read_text()) == (text, "no newline")
 
 
-def test_disable_tenants_writes_a_marker_file_and_enable_tenants_removes_it(
-    config: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("noun", ["shared-gateway", "tenants"])  # Release 0.3 has only the second.
+def test_disabling_writes_a_marker_file_and_enabling_removes_it(
+    noun: str, config: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("wgmap_agent.shared_gateway.supervisor.remove_all", Mock())
     set_up(config)
-    assert main.main(["disable-tenants", f"--config={config}"]) == 0
+    assert main.main([f"disable-{noun}", f"--config={config}"]) == 0
     assert config.with_name("tenants.disabled").exists()
-    assert enable(config) == 0
+    assert main.main([f"enable-{noun}", f"--config={config}"]) == 0
     assert not config.with_name("tenants.disabled").exists()

@@ -7,7 +7,7 @@
 - name: Stop at a machine that was retired
   ansible.builtin.fail:
     msg: >-
-      shared_gateways: `wgmap-agent disable-tenants` has retired {{ inventory_hostname }}. Take it out of
+      shared_gateways: `wgmap-agent disable-shared-gateway` has retired {{ inventory_hostname }}. Take it out of
       the inventory, or let it serve again with -e common_overwrite=true
   when: "'tenants.disabled' in common_machine.files and not common_overwrite | bool"
 
