@@ -1,7 +1,7 @@
 """The write-ahead log: Raft's persistent state (term, vote and entries) in an append-only file.
 
-It replaces PySyncObj's journal, which has no checksums and no fsync, forgets the vote, and is
-compacted in place, so that a kill during compaction loses the log.
+It replaces PySyncObj's journal, which has no checksums and no fsync, and is compacted in place, so
+that a kill during compaction loses the log.
 
     file:   "wgmapwal" | version u32 | nonce u64, then batches
     batch:  "WGB1" | length u32 | own offset u64 | CRC of payload u32 | CRC of header u32 | payload
