@@ -352,9 +352,8 @@ def disable_shared_gateway(config: Path) -> None:
 def _add_hidden_name(command: click.Command, name: str) -> None:
     """Make ``command`` also run as ``name``, which the help does not list."""
     params = list(command.params)  # a copy, because finalize adds options to each command's list
-    alias = click.Command(
-        name, callback=command.callback, params=params, help=command.help, hidden=True
-    )
+    text = f"Run {command.name} by its former name."
+    alias = click.Command(name, callback=command.callback, params=params, help=text, hidden=True)
     program.add_command(alias)
 
 
