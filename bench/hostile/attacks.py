@@ -199,6 +199,6 @@ ATTACKS = (
     Attack("DNS queries of 64 KB", _repeat(_query(b"\1a" * 32_000)), 100, "dns"),
     Attack("requests to join", _joins, 100, sender=INVITED),
     Attack("NAT probes", _repeat(_PROBE), 4000, "probe"),
-    Attack("as many lookups as the firewall passes", FLOOD.datagrams, HOST_RATE[0], burst=10),
+    Attack("as many lookups as the firewall passes", FLOOD.datagrams, HOST_RATE.per_s, burst=10),
     FLOOD,
 )

@@ -20,6 +20,7 @@ from support.ports import free_port
 from support.processes.browser import Browser, browser, needs_browser
 from support.waiting import eventually
 from wgmap.errors import WgmapError
+from wgmap.limits.token_bucket import Rate
 from wgmap_cluster.admin.http import auth
 from wgmap_cluster.admin.oidc import provider
 from wgmap_cluster.cli import sign_in
@@ -148,7 +149,7 @@ def use_the_web_ui(site: Site, page: Browser) -> None:
 
 @pytest.fixture
 def one_failure(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(auth, "FAILURES", (1e-6, 1))
+    monkeypatch.setattr(auth, "FAILURES", Rate(per_s=1e-6, burst=1))
 
 
 @pytest.mark.guarantee

@@ -11,8 +11,8 @@ def freeze_rates(monkeypatch: pytest.MonkeyPatch, burst: int | None = None) -> N
     This holds for the rules that are rendered from now on. ``burst`` replaces that of each rate.
     """
 
-    def excess(rate: meters.Rate) -> str:
+    def excess(rate: meters.PacketRate) -> str:
         return f"limit rate over 1/hour burst {burst or rate.burst} packets"
 
-    monkeypatch.setattr(meters.Rate, "excess", property(excess))
+    monkeypatch.setattr(meters.PacketRate, "excess", property(excess))
     monkeypatch.setattr(meters, "MIN_TIMEOUT_S", 3600)

@@ -39,7 +39,7 @@ class Settings:
     # Half of what a server can handle. More would queue in its WireGuard, ahead of other agents.
     lookups_per_s: float = 1_000.0
     refreshes_per_s: float = 100.0  # lookups for which no packet waits
-    icmp_errors: Rate = (100.0, 100)  # to local senders
+    icmp_errors: Rate = Rate(per_s=100.0, burst=100)  # to local senders
 
     # Tunnels.
     retry_s: float = 0.05  # A handshake is restarted after this time plus three round trips.

@@ -16,7 +16,7 @@ from typing import NamedTuple, TypeAlias
 
 from wgmap.addresses import IPAddress, IPNetwork
 from wgmap.limits.fair_queue import FairQueue
-from wgmap.limits.token_bucket import RateLimiter
+from wgmap.limits.token_bucket import Rate, RateLimiter
 from wgmap.protocol.devices import PairAnswer, PairQuery
 from wgmap.protocol.grants import NOTHING
 from wgmap_agent.core.prefixes import PrefixTable, is_within
@@ -32,12 +32,10 @@ MAX_ALL_PACKETS = 8_192  # While so many wait, a sender can have only RESERVED_P
 RESERVED_PACKETS = 4
 # The kernel has half of these limits for each source address. A sender that exceeds them with many
 # addresses is muted: the kernel hands over none of its packets for a while.
-PACKETS_PER_S = 200
-PACKET_BURST = 400
+PACKET_RATE = Rate(per_s=200, burst=400)
 MUTE_S = 5.0
 MAX_MUTED = 256
-QUERIES_PER_S = 1_000  # for all senders; a third of what a server allows a peer
-QUERY_BURST = 100
+QUERY_RATE = Rate(per_s=1_000, burst=100)  # for all senders; a third of what a server allows a peer
 MAX_QUERIES = 1_024  # that are unanswered
 PAUSE_S = 0.02  # when one of these limits is reached
 OUTSIDE = b""  # the destination that stands for all addresses outside the overlay
@@ -136,10 +134,10 @@ class Pairs:
         self._devices: dict[bytes, _Device] = {}  # by key
         self._device_keys = PrefixTable[bytes]()
         self._senders: dict[Hashable, _Sender] = {}  # while they have pairs or packets
-        self._packet_limit = RateLimiter(PACKETS_PER_S, PACKET_BURST)
+        self._packet_limit = RateLimiter(PACKET_RATE)
         self._unasked = FairQueue[tuple[_Sender, Pair]]()
         self._asked: set[Pair] = set()
-        self._query_limit = RateLimiter(QUERIES_PER_S, QUERY_BURST)
+        self._query_limit = RateLimiter(QUERY_RATE)
         self._waiting_packets = 0
         self._muted: dict[Hashable, Prefixes] = {}
         self._has_muted_changed = False

@@ -21,6 +21,7 @@ from dns.message import Message
 from wgmap.addresses import Endpoint, IPAddress
 from wgmap.clock import now
 from wgmap.limits.limit import Limit, Reserve
+from wgmap.limits.token_bucket import Rate
 from wgmap.net import rawport, socket_filter, udp
 from wgmap.net.errors import named_errors
 from wgmap.protocol.dns import DNS_PORT, read_query
@@ -53,9 +54,9 @@ _ID_BYTES = 2  # at the start of a message (RFC 1035, section 4.1.1)
 def query_limit() -> Limit:
     """Return the rate limiter for devices' DNS queries, which a gateway's resolvers share."""
     return Limit(
-        each=(QUERIES_PER_DEVICE, DEVICE_BURST),
-        total=(ALL_QUERIES, ALL_QUERIES),
-        reserve=Reserve(QUIET_RESERVE, quiet=(QUIET_QUERIES, QUIET_BURST)),
+        each=Rate(per_s=QUERIES_PER_DEVICE, burst=DEVICE_BURST),
+        total=Rate(per_s=ALL_QUERIES, burst=ALL_QUERIES),
+        reserve=Reserve(QUIET_RESERVE, quiet=Rate(per_s=QUIET_QUERIES, burst=QUIET_BURST)),
     )
 
 

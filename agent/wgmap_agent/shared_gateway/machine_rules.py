@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from wgmap.addresses import Endpoint, IPNetwork
 from wgmap.internet import NON_PUBLIC
-from wgmap.net.nftables.meters import ByteRate, Meters, Rate
+from wgmap.net.nftables.meters import ByteRate, Meters, PacketRate
 from wgmap.net.nftables.nftsets import PrefixSet
 from wgmap.net.nftables.syntax import (
     ICMP_ERRORS,
@@ -232,7 +232,9 @@ def _translation_chains(machine: Machine, tenants: Collection[Tenant]) -> str:
         for port in (device_port, DATA_PORT, CONTROL_PORT)
     )
     meters = Meters()
-    too_many = meters.over_rate("fragments", "ip saddr", Rate(FRAGMENTS_PER_S, FRAGMENT_BURST))
+    too_many = meters.over_rate(
+        "fragments", "ip saddr", PacketRate(FRAGMENTS_PER_S, FRAGMENT_BURST)
+    )
     return (
         meters.declarations()
         + _dnat_map("device_port_owners", devices)
@@ -304,8 +306,8 @@ def _session_chains() -> str:
     """
     port = "ip saddr . udp sport"
     meters = Meters()
-    too_many = meters.over_rate("new_sessions", port, Rate(ENTRIES_PER_S, ENTRY_BURST))
-    rate = Rate(NO_SESSION_PACKETS_PER_S, NO_SESSION_PACKETS_PER_S)
+    too_many = meters.over_rate("new_sessions", port, PacketRate(ENTRIES_PER_S, ENTRY_BURST))
+    rate = PacketRate(NO_SESSION_PACKETS_PER_S, NO_SESSION_PACKETS_PER_S)
     too_fast = meters.over_rate("no_session", "ip saddr . ip daddr", rate)
     return (
         dynamic_set("sessions", f"typeof {port} . {_INDEX}", SESSION_S, _MAX_ENTRIES)
@@ -355,8 +357,10 @@ def _server_chain(name: str, servers: Iterable[Endpoint]) -> str:
     request = f"meta l4proto udp {_TYPE} {{ 1, {nat_probe.PROBE}, {search.QUERY} }} ip daddr"
     pair = "ip saddr . ip daddr"
     meters = Meters()
-    too_fast = meters.over_rate(name, pair, Rate(SERVER_REQUESTS_PER_S, SERVER_REQUEST_BURST))
-    too_many = meters.over_rate(f"{name}_cookies", pair, Rate(SERVER_COOKIES_PER_S, COOKIE_BURST))
+    too_fast = meters.over_rate(name, pair, PacketRate(SERVER_REQUESTS_PER_S, SERVER_REQUEST_BURST))
+    too_many = meters.over_rate(
+        f"{name}_cookies", pair, PacketRate(SERVER_COOKIES_PER_S, COOKIE_BURST)
+    )
     return meters.declarations() + chain(
         name,
         _lookup(request, addresses, f"{too_fast} drop"),
@@ -491,7 +495,7 @@ def _share_chain(flow: str, shares: Shares, *rules: str) -> str:
     megabits, packets, _ = shares
     meters = Meters()
     # An element keeps the limit with which it was made, so other limits need other sets.
-    too_many = meters.over_rate(f"{flow}_{packets}_packets", tenant, Rate(packets, packets))
+    too_many = meters.over_rate(f"{flow}_{packets}_packets", tenant, PacketRate(packets, packets))
     byte_rate = ByteRate(megabits * 1_000_000 // 8)
     too_much = meters.over_rate(f"{flow}_{megabits}_megabits", tenant, byte_rate)
     return meters.declarations() + chain(flow, f"{too_many} drop", f"{too_much} drop", *rules)

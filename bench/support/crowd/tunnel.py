@@ -38,7 +38,7 @@ class Context:
     server_address: IPv6Address  # its control address
     cluster_key: ClusterKey | None = None  # for searches; only with tunnels
     # Without tunnels a server answers no searches, so the crowd applies the server's limit itself.
-    search_limit: RateLimiter = field(default_factory=lambda: RateLimiter(*searches.TOTAL_RATE))
+    search_limit: RateLimiter = field(default_factory=lambda: RateLimiter(searches.TOTAL_RATE))
     timers: Timers = field(default_factory=Timers)
     rng: random.Random = field(default_factory=lambda: random.Random(1))
     counters: Counter[str] = field(default_factory=Counter)

@@ -19,14 +19,14 @@ from types import coroutine
 from typing import Any, TypeVar
 
 from wgmap.clock import now
-from wgmap_cluster.runtime.rate_limit import CpuBudget
+from wgmap_cluster.runtime.rate_limit import CpuBudget, cpu_rate
 
-# The CPU quota for all requests of one tenant: a fraction of a CPU, and the burst in seconds. One
-# request for a long list can cost as much as a thousand others.
-TENANT_CPU = (0.25, 5.0)
+# The CPU quota for all requests of one tenant. One request for a long list can cost as much as
+# a thousand others.
+TENANT_CPU = cpu_rate(share=0.25, burst_s=5.0)
 # The CPU quota of all tenants together. With so short a burst, a pause follows each long time
 # slice, during which an operator's request can run to its end.
-TOTAL_CPU = (0.5, 0.005)
+TOTAL_CPU = cpu_rate(share=0.5, burst_s=0.005)
 Result = TypeVar("Result")
 # Runs further work as a part of the current request.
 _RUN: ContextVar[Callable[[Awaitable[None]], Awaitable[None]]] = ContextVar(
@@ -38,8 +38,8 @@ class Meter:
     """The tenants' CPU quotas, and the fair queue for their time slices."""
 
     def __init__(self) -> None:
-        self._budget = CpuBudget(*TENANT_CPU)
-        self._total = CpuBudget(*TOTAL_CPU)
+        self._budget = CpuBudget(TENANT_CPU)
+        self._total = CpuBudget(TOTAL_CPU)
         # A lock serves its waiters in order. Each tenant has at most one slice in the fair queue.
         self._queues = defaultdict[int, asyncio.Lock](asyncio.Lock)
         self._fair_queue = asyncio.Lock()

@@ -23,9 +23,10 @@ from wgmap.addresses import host_prefix, relay_prefix, relay_range
 from wgmap.daemon.log import Log
 from wgmap.errors import WgmapError
 from wgmap.limits.sources import CUSTOMER_PREFIX, SITE_PREFIX
+from wgmap.limits.token_bucket import Rate
 from wgmap.lisp.messages import LISP_PORT
 from wgmap.net.nftables.inner_interface import InnerInterface
-from wgmap.net.nftables.meters import Meters, Rate, addresses
+from wgmap.net.nftables.meters import Meters, PacketRate, addresses
 from wgmap.net.nftables.nftsets import Family
 from wgmap.net.nftables.syntax import base_chain, chain, dynamic_set
 from wgmap.net.nftables.text_rules import WholeTable
@@ -39,17 +40,17 @@ from wgmap_cluster.state.prefixes import MESH_BITS
 CONTROL_TABLE = "wgmap_control"  # of the family netdev
 PORTS_TABLE = "wgmap_ports"  # of the family inet
 MAX_SENDERS = 262_144  # with a rate limit each; packets of further senders are not relayed
-# Packets of any host to the server: per second, and burst. The responder serves fewer, but must
+# Packets of any host to the server. The responder serves fewer, but must
 # read a datagram even to discard it. The rate is high enough for the responder to notice a flood.
-HOST_RATE = (10_000, 6000)
+HOST_RATE = PacketRate(per_s=10_000, burst=6000)
 # For a tenant that floods the responder: packets a second from all its hosts, and from each.
 THROTTLED_TENANT_RATE = 6000
 THROTTLED_HOST_RATE = 1000
 THROTTLED_GATEWAYS_RATE = 1500  # Its gateways have a separate limit, to learn of revocations.
 THROTTLED_INVITATIONS_RATE = 400  # So do its invitations, whose tunnels outlive their expiry.
 THROTTLE_S = 600
-# NAT probes and searches of one source: per second, and burst. The responder answers fewer.
-RAW_SOURCE_RATE = (600, 2200)
+# NAT probes and searches of one source. The responder answers fewer.
+RAW_SOURCE_RATE = PacketRate(per_s=600, burst=2200)
 SECOND_PORT_FLOWS = 1024  # to ``also_port``, from one IPv4 address or IPv6 /48
 ALL_SECOND_PORT_FLOWS = 131_072  # half of the kernel's usual conntrack table
 _HTTPS_PORT = 443
@@ -99,7 +100,7 @@ def _control_rules(control: ControlSection, spec: TunnelSpec) -> str:
     """
     relay = relay_range(spec.key.public)
     meters = Meters(MAX_SENDERS)
-    too_fast = meters.over_rate("hosts", "ip6 saddr", Rate(*HOST_RATE))
+    too_fast = meters.over_rate("hosts", "ip6 saddr", HOST_RATE)
     return (
         meters.declarations()
         + _throttle_chain()
@@ -323,7 +324,7 @@ def _raw_chain(control: ControlSection) -> str:
     """
     is_raw = f"udp dport {control.port} @th,64,8 {{ {nat_probe.PROBE}, {search.QUERY} }}"
     meters = Meters()
-    limits = meters.limit("raw_sources", addresses(CUSTOMER_PREFIX), each=Rate(*RAW_SOURCE_RATE))
+    limits = meters.limit("raw_sources", addresses(CUSTOMER_PREFIX), each=RAW_SOURCE_RATE)
     rules = (f"{is_raw} {limit}" for limit in limits)
     return meters.declarations() + base_chain(
         "raw_messages",

@@ -10,13 +10,13 @@ from typing import NoReturn
 
 from wgmap.clock import now
 from wgmap.daemon.log import Log
-from wgmap.limits.token_bucket import RateLimiter
+from wgmap.limits.token_bucket import Rate, RateLimiter
 from wgmap_cluster.interfaces import firewall
 from wgmap_cluster.responder.stream_consumer import StreamConsumer
 
-# Datagrams of one tenant: per second, and burst. The firewall passes fewer, so a throttled tenant
+# Datagrams of one tenant. The firewall passes fewer, so a throttled tenant
 # exceeds this only with new addresses, or after the rules were loaded again.
-FLOOD_RATE = (8000.0, 12_000)
+FLOOD_RATE = Rate(per_s=8000.0, burst=12_000)
 PAUSE_S = 1.0  # between two calls of nft
 _LOG = Log("responder.floods")
 
@@ -26,7 +26,7 @@ class Floods:
 
     def __init__(self, consumer: StreamConsumer) -> None:
         self._consumer = consumer
-        self._limit = RateLimiter(*FLOOD_RATE)
+        self._limit = RateLimiter(FLOOD_RATE)
         self._flooded_at: dict[int, float] = {}  # by tenant
         self._has_flood = asyncio.Event()
 

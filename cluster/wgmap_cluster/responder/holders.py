@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from math import inf
 
-from wgmap.limits.token_bucket import RateLimiter
+from wgmap.limits.token_bucket import Rate, RateLimiter
 from wgmap.lisp.messages import LISP_PORT
 from wgmap.protocol.holding import (
     HEARTBEAT_S,
@@ -32,7 +32,7 @@ from wgmap_cluster.state.holding import held_version
 from wgmap_cluster.state.rows import Peer
 from wgmap_cluster.stream.messages import Propose
 
-CLAIM_RATE = (1.0, 20)  # the claims and resignations of one member: per second, and burst
+CLAIM_RATE = Rate(per_s=1.0, burst=20)  # the claims and resignations of one member
 
 
 @dataclass(slots=True)
@@ -54,7 +54,7 @@ class Holders:
         self._gate = gate
         self._counters = counters
         self._watches: dict[int, _Watch] = {}  # by group
-        self._claim_limit = RateLimiter(*CLAIM_RATE)
+        self._claim_limit = RateLimiter(CLAIM_RATE)
 
     def serve(self, member: Peer, data: bytes, now: float) -> Iterator[Action]:
         """Answer a group member's heartbeat, and propose it as the holder if it may claim that.

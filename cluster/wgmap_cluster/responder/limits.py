@@ -15,7 +15,7 @@ from wgmap.limits.token_bucket import Rate, RateLimiter, Unlimited
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.responder.actions import RefusedError
 from wgmap_cluster.responder.shares import TenantTime
-from wgmap_cluster.runtime.rate_limit import TENANT_SHARE, CpuBudget
+from wgmap_cluster.runtime.rate_limit import TENANT_SHARE, CpuBudget, cpu_rate
 from wgmap_cluster.state.rows import Peer
 
 # The extra cost, in typical registrations, of a change with a prefix that is wider than a host.
@@ -26,9 +26,9 @@ MAX_JOIN_BYTES = 1024  # of a join request; that of a server has up to 620
 MAX_REPORT_BYTES = 1024  # of an agent's report, which has up to 700
 # In typical registrations. A report may be written to the log, and its answer has up to 8 packets.
 REPORT_COST = 4
-# A fraction of a CPU, and a burst in seconds. Under a policy, a peer may use more than this only
-# while its tenant keeps half of its burst for its other peers.
-PEER_POLICY_CPU = (0.025, 0.025)
+# Under a policy, a peer may use more than this only while its tenant keeps half of its burst for
+# its other peers.
+PEER_POLICY_CPU = cpu_rate(share=0.025, burst_s=0.025)
 # About twice the time of a typical lookup. The cost of a request covers this much.
 PREPAID_S = 0.00025
 
@@ -61,14 +61,14 @@ class Settings:
 
     address: IPAddress
     refresh_timeout_s: float = 1.0
-    requests: Rate | None = (3000.0, 6000)
-    registers: Rate | None = (50.0, 1000)
-    fan_out: Rate | None = (400.0, 30_000)
+    requests: Rate | None = Rate(per_s=3000.0, burst=6000)
+    registers: Rate | None = Rate(per_s=50.0, burst=1000)
+    fan_out: Rate | None = Rate(per_s=400.0, burst=30_000)
     tenant_time: float = 1 / TENANT_SHARE
-    joins: Rate = (10.0, 20)
-    per_pair: Rate = (50.0, 400)
-    per_destination: Rate = (500.0, 1000)
-    changes_per_subject: Rate = (5.0, 20)
+    joins: Rate = Rate(per_s=10.0, burst=20)
+    per_pair: Rate = Rate(per_s=50.0, burst=400)
+    per_destination: Rate = Rate(per_s=500.0, burst=1000)
+    changes_per_subject: Rate = Rate(per_s=5.0, burst=20)
     notification_batch: int = 4
     relay: PublicKey | None = None
 
@@ -106,7 +106,7 @@ class Budget:
         self.fan_out = _make_account(settings.fan_out)
         self.request_time = TenantTime(settings.tenant_time)
         self.notification_time = TenantTime(settings.tenant_time)
-        self._peer_time = CpuBudget(*PEER_POLICY_CPU)
+        self._peer_time = CpuBudget(PEER_POLICY_CPU)
 
     @contextmanager
     def policy_time(self, peer: Peer, now: float) -> Iterator[None]:
@@ -127,7 +127,7 @@ class Budget:
 
 
 def _make_account(rate: Rate | None) -> RateLimiter:
-    return Unlimited() if rate is None else RateLimiter(*rate)
+    return Unlimited() if rate is None else RateLimiter(rate)
 
 
 def notification_cost(record_count: int) -> int:

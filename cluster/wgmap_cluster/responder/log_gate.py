@@ -7,7 +7,7 @@ A command is admitted if it would change the tables, and fits into its tenant's 
 from collections import Counter
 from collections.abc import Hashable
 
-from wgmap.limits.token_bucket import RateLimiter
+from wgmap.limits.token_bucket import Rate, RateLimiter
 from wgmap_cluster.responder.stream_consumer import StreamConsumer
 from wgmap_cluster.state.commands import Command, Register
 from wgmap_cluster.state.rules import decide
@@ -15,9 +15,9 @@ from wgmap_cluster.stream.log_share import LogShare, cost_of
 
 # Bytes per second and burst. A tenant spends its share no faster than this, which limits its
 # proposals in flight, behind which others wait. The burst is about 150 typical registrations.
-TENANT_PACE = (96_000.0, 96_000)
+TENANT_PACE = Rate(per_s=96_000.0, burst=96_000)
 # Within this rate a sender may use its tenant's reserve, so one host cannot shut out the others.
-MODEST_SENDER = (30.0, 48_000)
+MODEST_SENDER = Rate(per_s=30.0, burst=48_000)
 
 
 class LogGate:
@@ -27,8 +27,8 @@ class LogGate:
         self._consumer = consumer
         self._counters = counters
         self._share = LogShare()
-        self._pace = RateLimiter(*TENANT_PACE)
-        self._senders = RateLimiter(*MODEST_SENDER)
+        self._pace = RateLimiter(TENANT_PACE)
+        self._senders = RateLimiter(MODEST_SENDER)
 
     def admits(self, command: Command, tenant: int, sender: Hashable, now: float) -> bool:
         """Return whether a host's command changes anything and fits the rate limit for the log.

@@ -18,6 +18,7 @@ from wgmap.addresses import Endpoint
 from wgmap.clock import now
 from wgmap.limits.limit import Limit
 from wgmap.limits.sources import source_of
+from wgmap.limits.token_bucket import Rate
 from wgmap.net import rawport
 from wgmap.net.received import Received
 from wgmap.protocol import nat_probe, search
@@ -25,8 +26,8 @@ from wgmap.wg.keys import PublicKey
 from wgmap_cluster.responder.cookies import Cookies
 from wgmap_cluster.responder.searches import Searches
 
-MAX_ANSWERS_PER_S = 50_000  # for all agents together
-SOURCE_RATE = (500.0, 2000)  # per second, and burst; many agents may be behind one NAT
+TOTAL_RATE = Rate(per_s=50_000.0, burst=5000)  # of answers to all agents together
+SOURCE_RATE = Rate(per_s=500.0, burst=2000)  # Many agents may be behind one NAT.
 PROBE_BATCH = 4  # Then the event loop serves lookups again.
 
 
@@ -48,7 +49,7 @@ class Reflector:
         self._cookies = cookies
         self._counters = counters
         self._searches = searches
-        self._limit = Limit(SOURCE_RATE, (MAX_ANSWERS_PER_S, MAX_ANSWERS_PER_S // 10))
+        self._limit = Limit(SOURCE_RATE, TOTAL_RATE)
         for sock in sockets:
             asyncio.get_running_loop().add_reader(sock, self._on_readable, sock)
 

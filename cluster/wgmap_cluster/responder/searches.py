@@ -5,15 +5,16 @@ from collections import Counter
 from wgmap.addresses import IPAddress
 from wgmap.limits.limit import Limit
 from wgmap.limits.sources import source_of
+from wgmap.limits.token_bucket import Rate
 from wgmap.protocol import search
 from wgmap.protocol.cluster_key import ClusterKey, Link
 from wgmap_cluster.membership.endpoints import invited_server
 from wgmap_cluster.responder.stream_consumer import StreamConsumer
 from wgmap_cluster.state.cluster_keys import usable_key
 
-# Per second, and burst. An answer costs about 0.1 ms, most of it for the signature.
-TOTAL_RATE = (1000.0, 500)
-SOURCE_RATE = (50.0, 200)  # Many hosts may be behind one NAT.
+# An answer costs about 0.1 ms, most of it for the signature.
+TOTAL_RATE = Rate(per_s=1000.0, burst=500)
+SOURCE_RATE = Rate(per_s=50.0, burst=200)  # Many hosts may be behind one NAT.
 
 
 class Searches:

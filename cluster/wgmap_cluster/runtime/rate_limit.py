@@ -7,7 +7,7 @@ from itertools import count
 from time import thread_time
 from typing import TypeVar
 
-from wgmap.limits.token_bucket import RateLimiter
+from wgmap.limits.token_bucket import Rate, RateLimiter
 
 TENANT_SHARE = 4  # A tenant may have a quarter of what the hosts of all tenants share.
 RESERVE_DIVISOR = 16  # Beyond the capacity of a full queue, a tenant may hold this part of it.
@@ -16,15 +16,17 @@ _MICROSECONDS = 1_000_000  # in a second
 Item = TypeVar("Item")
 
 
+def cpu_rate(*, share: float, burst_s: float) -> Rate:
+    """Return the rate, in microseconds of CPU time, of the fraction ``share`` of a CPU."""
+    return Rate(per_s=share * _MICROSECONDS, burst=round(burst_s * _MICROSECONDS))
+
+
 class CpuBudget(RateLimiter):
     """A token bucket of CPU time, for work whose cost depends on state that its sender controls.
 
+    Its rate comes from ``cpu_rate``.
     Do the work inside ``measure``, and only while ``debt_s`` is 0.
     """
-
-    def __init__(self, share: float, burst_s: float) -> None:
-        """Let each sender use the fraction ``share`` of a CPU, with a burst of ``burst_s``."""
-        super().__init__(share * _MICROSECONDS, round(burst_s * _MICROSECONDS))
 
     @contextmanager
     def measure(self, key: Hashable, now: float, free_s: float = 0.0) -> Iterator[None]:

@@ -14,14 +14,14 @@ from math import ceil
 
 import msgspec
 
-from wgmap.limits.token_bucket import RateLimiter
+from wgmap.limits.token_bucket import Rate, RateLimiter
 from wgmap_cluster.state.commands import Command
 from wgmap_cluster.state.quota import scale
 from wgmap_cluster.state.rows import Audit, Invitation, Peer, Registration, Row
 from wgmap_cluster.state.state import State
 
-# Bytes per second and burst, at all servers together. They grow with the tenant's limit of bytes.
-TENANT_RATE = (7000.0, 6_000_000)
+# In bytes, at all servers together. The rate grows with the tenant's limit of bytes.
+TENANT_RATE = Rate(per_s=7000.0, burst=6_000_000)
 ENTRY_COST = 250  # the bytes that etcd stores for an entry, beside its rows
 ROW_COST = 16  # for the time that a changed row takes in each process of every server
 EVENT_COST = 100  # of a registration's event, beyond the prefixes that ROW_COST covers
@@ -57,9 +57,9 @@ class LogShare:
     """
 
     def __init__(self) -> None:
-        rate, burst = TENANT_RATE
-        self._whole = RateLimiter(rate, burst)
-        self._unreserved = RateLimiter(rate / 2, burst // 2)
+        per_s, burst = TENANT_RATE
+        self._whole = RateLimiter(TENANT_RATE)
+        self._unreserved = RateLimiter(Rate(per_s=per_s / 2, burst=burst // 2))
         self._max_charge = burst // 4  # so that the largest command passes in the largest cluster
 
     def take(self, state: State, number: int, cost: int, now: float, *, is_urgent: bool) -> float:

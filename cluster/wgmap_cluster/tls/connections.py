@@ -22,7 +22,7 @@ from typing import Any
 from wgmap.addresses import Endpoint
 from wgmap.limits.fair_queue import FairQueue
 from wgmap.limits.sources import source_of
-from wgmap.limits.token_bucket import RateLimiter
+from wgmap.limits.token_bucket import Rate, RateLimiter
 from wgmap.net.tls_link import MAX_UNSENT_BYTES
 from wgmap_cluster.listeners.acceptor import Acceptor, ClientSocket
 from wgmap_cluster.runtime.rate_limit import TENANT_SHARE
@@ -32,9 +32,9 @@ MAX_ANONYMOUS = 1024
 MAX_ADMITTED = 4096
 MAX_UNCLAIMED = MAX_ADMITTED // TENANT_SHARE  # One key can have all of these, with their buffers.
 SILENCE_TIMEOUT_S = 300.0  # between two messages of WireGuard; a session is renewed within 180 s
-CONNECTION_RATE = (10.0, 200)  # of one source: per second, and burst
+CONNECTION_RATE = Rate(per_s=10.0, burst=200)  # of one source
 # With this reserve, one source still cannot fill the anonymous pool within AUTH_TIMEOUT_S.
-BLOCK_CONNECTION_RATE = (0.1, 1)
+BLOCK_CONNECTION_RATE = Rate(per_s=0.1, burst=1)
 # Bytes that a connection may send beyond its WireGuard messages. TLS, HTTP and a WireGuard
 # handshake take about 3,000. Once it is admitted, the allowance must also cover all read buffers.
 ANONYMOUS_CREDIT_BYTES = 16 << 10
@@ -78,8 +78,8 @@ class Connections(Acceptor[Connection]):
         self._max_admitted = max_admitted
         self._admitted = FairQueue[tuple[bytes, Connection]]()
         self._unclaimed = FairQueue[tuple[bytes, Connection]]()  # a part of the admitted ones
-        self._arrivals = RateLimiter(*CONNECTION_RATE)
-        self._reserves = RateLimiter(*BLOCK_CONNECTION_RATE)
+        self._arrivals = RateLimiter(CONNECTION_RATE)
+        self._reserves = RateLimiter(BLOCK_CONNECTION_RATE)
 
     def _make_client(
         self, now: float, accepted: socket.socket, remote: Endpoint

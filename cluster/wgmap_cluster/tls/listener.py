@@ -19,16 +19,17 @@ from aiohttp import web, web_ws
 from wgmap.addresses import Endpoint
 from wgmap.clock import now
 from wgmap.daemon.log import Log
-from wgmap.limits.token_bucket import RateLimiter
+from wgmap.limits.token_bucket import Rate, RateLimiter
 from wgmap.net import tls_link
 from wgmap_cluster.listeners.acceptor import start_tls
 from wgmap_cluster.stream import link_owners
 from wgmap_cluster.stream.link_owners import SOURCE_NETWORK
 from wgmap_cluster.tls.connections import Connection, Connections
 
-# Of one tenant, or else of one source: per second, and burst. Beyond that, TCP slows down.
-MESSAGE_RATE = (5000.0, 5000)
-BLOCK_MESSAGE_RATE = (20.0, 250)  # the reserve of a block of ports, enough for the map service
+# Of one tenant, or else of one source. Beyond that, TCP slows down.
+MESSAGE_RATE = Rate(per_s=5000.0, burst=5000)
+# The reserve of a block of ports, enough for the map service.
+BLOCK_MESSAGE_RATE = Rate(per_s=20.0, burst=250)
 HANDSHAKE_COST = 50  # in messages, because WireGuard computes several Diffie-Hellman functions
 # TLS and WebSocket each read this far ahead of a link that waits. Their defaults add up to 768 KB.
 READ_AHEAD_BYTES = 4096
@@ -51,8 +52,8 @@ class Listener:
         self._owners = owners
         self._control_port = control_port
         self._connections = Connections()
-        self._message_limit = RateLimiter(*MESSAGE_RATE)
-        self._reserves = RateLimiter(*BLOCK_MESSAGE_RATE)
+        self._message_limit = RateLimiter(MESSAGE_RATE)
+        self._reserves = RateLimiter(BLOCK_MESSAGE_RATE)
 
     async def serve(self, listening: socket.socket) -> NoReturn:
         """Accept connections on a listening TCP socket until cancelled."""

@@ -21,9 +21,9 @@ class Limit:
     """
 
     def __init__(self, each: Rate, total: Rate, reserve: Reserve | None = None) -> None:
-        self._each = RateLimiter(*each)
-        self._total = RateLimiter(*total)
-        self._quiet = RateLimiter(*reserve.quiet) if reserve else None
+        self._each = RateLimiter(each)
+        self._total = RateLimiter(total)
+        self._quiet = RateLimiter(reserve.quiet) if reserve else None
         self._reserved = reserve.tokens if reserve else 0
 
     def allows(self, sender: Hashable, now: float) -> bool:

@@ -2,7 +2,7 @@
 
 from collections.abc import Hashable
 from math import inf
-from typing import TypeAlias
+from typing import NamedTuple
 
 MIN_SWEEP_INTERVAL_S = 1.0  # A sweep takes milliseconds, and may free nothing.
 # Debt is capped because others wait for it too: a peer's subscribers, and an operator who takes its
@@ -10,20 +10,25 @@ MIN_SWEEP_INTERVAL_S = 1.0  # A sweep takes milliseconds, and may free nothing.
 MAX_DEBT_S = 10.0
 _ROUNDING = 1e-3  # in tokens; a sum of many intervals may exceed the burst by a rounding error
 
-Rate: TypeAlias = tuple[float, int]  # events per second, and burst size
+
+class Rate(NamedTuple):
+    """The parameters of a token bucket. A token is an event, or a unit of cost such as a byte."""
+
+    per_s: float  # tokens that are refilled in a second
+    burst: int  # tokens in a full bucket
 
 
 class RateLimiter:
-    """Allows ``rate`` events per second for each key, in bursts of up to ``burst``.
+    """Allows events at a ``Rate``, with one token bucket for each key.
 
     It uses the generic cell rate algorithm, and stores for each key the time at which its bucket
     will be full again. When there are ``max_keys`` keys, those with a full bucket are removed. If
     that frees nothing, all new keys share one bucket. A single limit for all uses the key None.
     """
 
-    def __init__(self, rate: float, burst: int, max_keys: int = 1 << 17) -> None:
-        self.interval_s = 1 / rate  # the time in which one token is refilled
-        self._burst_s = burst / rate
+    def __init__(self, rate: Rate, max_keys: int = 1 << 17) -> None:
+        self.interval_s = 1 / rate.per_s  # the time in which one token is refilled
+        self._burst_s = rate.burst / rate.per_s
         self._max_keys = max_keys
         self._full_at: dict[Hashable, float] = {}
         self._next_sweep_at = 0.0
@@ -80,7 +85,7 @@ class Unlimited(RateLimiter):
     """A rate limiter that allows everything and stores nothing."""
 
     def __init__(self) -> None:
-        super().__init__(inf, 0)
+        super().__init__(Rate(per_s=inf, burst=0))
 
     def allows(self, key: Hashable, now: float, cost: int = 1, *, reserve: int = 0) -> bool:  # noqa: ARG002
         """Return True, because there is no rate limit."""

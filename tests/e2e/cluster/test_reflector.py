@@ -7,6 +7,7 @@ from collections import Counter
 import pytest
 
 from support.waiting import eventually
+from wgmap.limits.token_bucket import Rate
 from wgmap.net import rawport
 from wgmap.protocol import nat_probe
 from wgmap.wg.keys import PrivateKey
@@ -24,7 +25,7 @@ NO_SEARCHES = Searches(StreamConsumer(None), Counter())
 @pytest.mark.guarantee
 async def test_answers_to_nat_probes_are_rate_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reflector, "now", lambda: 0.0)
-    monkeypatch.setattr(reflector, "MAX_ANSWERS_PER_S", RATE)
+    monkeypatch.setattr(reflector, "TOTAL_RATE", Rate(per_s=RATE, burst=RATE // 10))
     key = PrivateKey.generate().public
     counters = Counter[str]()
     probe = nat_probe.probe(nat_probe.mac_key(key), bytes(nat_probe.NONCE_BYTES))
@@ -44,8 +45,8 @@ async def test_one_source_of_nat_probes_cannot_exhaust_the_rate_limit_for_others
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(reflector, "now", lambda: 0.0)
-    monkeypatch.setattr(reflector, "MAX_ANSWERS_PER_S", 1000)  # 100 at once
-    monkeypatch.setattr(reflector, "SOURCE_RATE", (1.0, 10), raising=False)
+    monkeypatch.setattr(reflector, "TOTAL_RATE", Rate(per_s=1000, burst=100))
+    monkeypatch.setattr(reflector, "SOURCE_RATE", Rate(per_s=1.0, burst=10), raising=False)
     key = PrivateKey.generate().public
     counters = Counter[str]()
     probe = nat_probe.probe(nat_probe.mac_key(key), bytes(nat_probe.NONCE_BYTES))

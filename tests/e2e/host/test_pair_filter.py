@@ -23,7 +23,7 @@ from support.netns import Namespace, Netbed, netbed
 from support.waiting import TIMEOUT_S, wait_until
 from wgmap.addresses import IPNetwork, prefix_to_bytes
 from wgmap.clock import now
-from wgmap.limits.token_bucket import RateLimiter
+from wgmap.limits.token_bucket import Rate, RateLimiter
 from wgmap.net import netlink
 from wgmap.net.errors import NetworkError
 from wgmap.net.iproute import Network
@@ -79,7 +79,7 @@ class CountingPairs(Pairs):
 
     def slow_down_refill(self) -> None:
         """Let a scan exceed the burst even on a machine that reads it very slowly."""
-        self._packet_limit = RateLimiter(1, pairs.PACKET_BURST)
+        self._packet_limit = RateLimiter(Rate(per_s=1, burst=pairs.PACKET_RATE.burst))
 
 
 class Agent(threading.Thread):
@@ -623,7 +623,7 @@ def test_the_kernel_shields_the_agent_from_a_scan(
     site.agent.call(lambda: scan(ip_network("10.66.8.0/21")))
     assert arrivals(site.tablet, site.host, 80) == [80]
     if sources == 1:
-        assert pairs.PACKET_BURST // 2 <= count_handed_over() < probes // 2
+        assert pairs.PACKET_RATE.burst // 2 <= count_handed_over() < probes // 2
     else:
         wait_until(lambda: PHONE_LAN in site.nft("list ruleset"), "the phone is muted")
         site.agent.call(lambda: scan(ip_network("10.66.16.0/21")))

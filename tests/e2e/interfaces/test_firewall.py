@@ -30,6 +30,7 @@ from wgmap.addresses import (
 )
 from wgmap.net import rawport
 from wgmap.net.iproute import Network
+from wgmap.net.nftables.meters import PacketRate
 from wgmap.protocol import nat_probe, parts, search
 from wgmap.protocol.dns import DNS_PORT
 from wgmap.wg.interface import Backend, InterfaceConfig, PeerConfig
@@ -284,7 +285,9 @@ async def test_a_host_of_the_default_tenant_cannot_flood_the_responder(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     burst = 5
-    monkeypatch.setattr("wgmap_cluster.interfaces.firewall.HOST_RATE", (1, burst))
+    monkeypatch.setattr(
+        "wgmap_cluster.interfaces.firewall.HOST_RATE", PacketRate(per_s=1, burst=burst)
+    )
     firewall = await site.firewall()
     flooder = await site.agent("a", "192.0.2", 0)
     honest = await site.agent("b", "198.51.100", 0)
@@ -331,7 +334,9 @@ async def test_nat_probes_and_server_searches_are_rate_limited_per_source(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     burst = 5
-    monkeypatch.setattr("wgmap_cluster.interfaces.firewall.RAW_SOURCE_RATE", (1, burst))
+    monkeypatch.setattr(
+        "wgmap_cluster.interfaces.firewall.RAW_SOURCE_RATE", PacketRate(per_s=1, burst=burst)
+    )
     firewall = await site.firewall(ControlSection(port=DATA_PORT))
     site.server.ip("link", "set", "lo", "up")
     for address in ("2001:db8::1", "2001:db8:0:ff::1", "2001:db8:0:100::1"):

@@ -196,7 +196,7 @@ def test_a_server_answers_searches_only_with_the_cluster_key_and_while_in_the_cl
     )
     assert not any(server.answer_search(data, SEARCHER) for data in invalid_queries)
     answered = Counter(bool(server.answer_search(query, SEARCHER)) for _ in range(1000))
-    assert answered[True] == pytest.approx(SOURCE_RATE[1], abs=1)
+    assert answered[True] == pytest.approx(SOURCE_RATE.burst, abs=1)
     assert server.answer_search(query, SEARCHER + 1), "a flood uses up only its sender's share"
     server.set_lease(0.0)
     assert not server.answer_search(query, SEARCHER + 1), "it may have been removed"

@@ -26,6 +26,7 @@ from support.builders.state_machine import (
 )
 from support.builders.tls_api import issue, opening
 from support.fakes.responder import map_register
+from wgmap.limits.token_bucket import Rate
 from wgmap.protocol import assignments
 from wgmap.protocol.joining import Request, encode
 from wgmap_cluster.admin import metrics
@@ -373,7 +374,7 @@ async def test_many_groups_without_a_holder_do_not_hide_one_of_another_tenant(
 async def test_a_tenant_cannot_use_up_the_numbers_of_revocations(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(revocations, "TENANT_RATE", (0.001, 1))
+    monkeypatch.setattr(revocations, "TENANT_RATE", Rate(per_s=0.001, burst=1))
     async with opening(tmp_path) as opened:
         await opened.cluster.apply(set_tenant(HOSTILE))
         await opened.cluster.apply(enrol("cpe", 77, "10.66.0.1/32", tenant=HOSTILE))

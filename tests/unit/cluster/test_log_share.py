@@ -17,6 +17,7 @@ from support.builders.state_machine import ORIGIN, enrol, set_tenant
 from support.builders.tls_api import issue, opening
 from support.fakes.responder import map_register
 from wgmap.cli import api_client
+from wgmap.limits.token_bucket import Rate
 from wgmap.lisp.codec import decode, encode
 from wgmap.lisp.messages import MapRegister
 from wgmap.lisp.sync_token import CLONED, UNKNOWN, SyncToken
@@ -107,7 +108,7 @@ def test_a_restarting_fleet_registers_in_batches_without_blocking_other_tenants(
 def test_a_flapping_host_is_rate_limited_and_its_neighbour_is_not(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(log_share, "TENANT_RATE", (150.0, 120_000))
+    monkeypatch.setattr(log_share, "TENANT_RATE", Rate(per_s=150.0, burst=120_000))
     network = fleet(2)
     for nonce in range(1, 400):
         network.now += 0.01
@@ -117,7 +118,7 @@ def test_a_flapping_host_is_rate_limited_and_its_neighbour_is_not(
 
 
 def test_agent_reports_count_against_the_log_share(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(log_share, "TENANT_RATE", (1.0, 2700))
+    monkeypatch.setattr(log_share, "TENANT_RATE", Rate(per_s=1.0, burst=2700))
     network = fleet(1)
     state = network.service.consumer.tables
     digest = assignment(state.peers[2], state).digest()
@@ -131,7 +132,7 @@ def test_agent_reports_count_against_the_log_share(monkeypatch: pytest.MonkeyPat
 
 
 def test_clone_reports_count_against_the_log_share(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(log_share, "TENANT_RATE", (1.0, 4 * CLONE_NOTE_COST))
+    monkeypatch.setattr(log_share, "TENANT_RATE", Rate(per_s=1.0, burst=4 * CLONE_NOTE_COST))
     network = fleet(10)
     actions: list[Action] = []
     for host in range(2, 12):
@@ -149,7 +150,7 @@ def test_clone_reports_count_against_the_log_share(monkeypatch: pytest.MonkeyPat
 def test_claims_to_hold_a_group_count_against_the_log_share(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(log_share, "TENANT_RATE", (1.0, 1000))
+    monkeypatch.setattr(log_share, "TENANT_RATE", Rate(per_s=1.0, burst=1000))
     network = fleet(10)
     claim = holding.encode(holding.Heartbeat(True, holding.Claim.NEW_ADDRESS))
     proposed: list[Propose] = []
@@ -189,7 +190,7 @@ async def test_a_token_over_the_log_share_must_wait_but_can_still_revoke(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     waits_s: list[float] = []
-    monkeypatch.setattr(log_share, "TENANT_RATE", (150.0, 13_000))
+    monkeypatch.setattr(log_share, "TENANT_RATE", Rate(per_s=150.0, burst=13_000))
     monkeypatch.setattr(executor, "now", lambda: sum(waits_s))
     monkeypatch.setattr(api_client, "time", Mock(sleep=waits_s.append))
     async with opening(tmp_path) as opened:
@@ -215,7 +216,9 @@ async def test_a_rate_limited_policy_upload_resumes_where_it_stopped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     waits_s: list[float] = []
-    monkeypatch.setattr(log_share, "TENANT_RATE", (128.0, 4096))  # two chunks at once
+    monkeypatch.setattr(
+        log_share, "TENANT_RATE", Rate(per_s=128.0, burst=4096)
+    )  # two chunks at once
     monkeypatch.setattr(executor, "now", lambda: sum(waits_s))
     monkeypatch.setattr(api_client, "time", Mock(sleep=waits_s.append))
     text = "".join(f"# {sha256(bytes(number)).hexdigest()}\n" for number in range(1000))

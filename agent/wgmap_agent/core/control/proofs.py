@@ -14,7 +14,8 @@ from wgmap_agent.core.context import Context
 from wgmap_agent.core.schedule import BoundedDict
 from wgmap_agent.core.types import Certified
 
-NEW_PROOFS: Rate = (5.0, 20)  # of one peer; an honest one needs one for each key and certificate
+# Of one peer. An honest peer needs one proof for each key and certificate.
+NEW_PROOFS = Rate(per_s=5.0, burst=20)
 
 
 class _Checked(NamedTuple):
@@ -29,7 +30,7 @@ class Proofs:
     def __init__(self, context: Context, trust: Trust) -> None:
         self._counters = context.counters
         self._trust = trust
-        self._limit = RateLimiter(*NEW_PROOFS)
+        self._limit = RateLimiter(NEW_PROOFS)
         self._last = BoundedDict[int, _Checked](context.settings.max_tunnels)  # by peer ID
 
     def judge(self, now: float, peer_id: int, proof: bytes, key: bytes) -> Certified | Reason:

@@ -12,7 +12,7 @@ from collections.abc import Collection, Mapping
 
 from wgmap.addresses import Endpoint, IPNetwork
 from wgmap.limits.sources import CUSTOMER_PREFIX, SITE_PREFIX, SUBNET_PREFIX
-from wgmap.net.nftables.meters import Meters, Rate, addresses
+from wgmap.net.nftables.meters import Meters, PacketRate, addresses
 from wgmap.net.nftables.nftsets import PrefixSet
 from wgmap.net.nftables.syntax import (
     FAMILIES,
@@ -135,7 +135,7 @@ def cookie_chains(fwmark: int, servers: Collection[Endpoint] = ()) -> str:
     allowance, and so keep the host from its servers and from hearing of their own revocation.
     """
     meters = Meters()
-    rate = Rate(COOKIES_PER_S, COOKIE_BURST)
+    rate = PacketRate(COOKIES_PER_S, COOKIE_BURST)
     within_share = (
         meters.within_rate(f"cookies{source.suffix}", f"{source.key} . {destination.key}", rate)
         for source, destination in zip(
@@ -178,9 +178,9 @@ def message_chains(names: Mapping[Interface, str], data_port: int, mtu: int) -> 
     """
     control = f'"{names[Interface.CONTROL]}"'
     types = ", ".join(str(int(kind)) for kind in MESSAGE_TYPES)
-    rate = Rate(MESSAGES_PER_S, MESSAGE_BURST)
+    rate = PacketRate(MESSAGES_PER_S, MESSAGE_BURST)
     network_rates = {
-        length: Rate(shares * rate.per_s, shares * rate.burst)
+        length: PacketRate(shares * rate.per_s, shares * rate.burst)
         for length, shares in SHARES_PER_NETWORK.items()
     }
     ipv4, ipv6 = addresses()

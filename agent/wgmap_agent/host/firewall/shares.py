@@ -9,7 +9,7 @@ kernel's own packets are replies, so they count for their destination.
 import os
 from collections.abc import Sequence
 
-from wgmap.net.nftables.meters import USERS, Meters, Rate, Senders, addresses
+from wgmap.net.nftables.meters import USERS, Meters, PacketRate, Senders, addresses
 from wgmap.net.nftables.syntax import address_sets, base_chain, chain
 from wgmap_agent.host.firewall import drops
 
@@ -26,8 +26,8 @@ def share_chains(data: str) -> str:
 
     They need the chain ``established`` in their table, which accepts the other packets.
     """
-    packets = Rate(PACKETS_PER_S, PACKET_BURST)
-    destinations = Rate(DESTINATIONS_PER_S, DESTINATION_BURST)
+    packets = PacketRate(PACKETS_PER_S, PACKET_BURST)
+    destinations = PacketRate(DESTINATIONS_PER_S, DESTINATION_BURST)
     refuse = drops.TOO_MANY_CONTACTS.verdict
     meters = Meters()
 

@@ -29,10 +29,10 @@ from wgmap.addresses import Endpoint, IPAddress
 from wgmap.clock import now
 from wgmap.daemon.log import Log
 from wgmap.daemon.stream_server import StreamServer
-from wgmap.limits.token_bucket import RateLimiter
+from wgmap.limits.token_bucket import Rate, RateLimiter
 from wgmap.net import rawport, socket_filter, udp
 from wgmap.net.errors import named_errors
-from wgmap.net.nftables.meters import USERS, Meters, Rate, Reserve, Senders, addresses
+from wgmap.net.nftables.meters import USERS, Meters, PacketRate, Reserve, Senders, addresses
 from wgmap.net.nftables.syntax import (
     FAMILIES,
     base_chain,
@@ -153,10 +153,10 @@ def _user_chains(port: int) -> str:
 
 def _share_chains(name: str, clients: Sequence[Senders]) -> str:
     """Return the chains that drop a client's DNS queries above its rate limit."""
-    each = Rate(PACKETS_PER_CLIENT, PACKETS_PER_CLIENT)
+    each = PacketRate(PACKETS_PER_CLIENT, PACKETS_PER_CLIENT)
     reserve = Reserve(
-        quiet=Rate(QUIET_PACKETS_PER_S, QUIET_PACKETS_PER_S),
-        busy=Rate(BUSY_PACKETS_PER_S, BUSY_PACKETS_PER_S),
+        quiet=PacketRate(QUIET_PACKETS_PER_S, QUIET_PACKETS_PER_S),
+        busy=PacketRate(BUSY_PACKETS_PER_S, BUSY_PACKETS_PER_S),
     )
     meters = Meters()
     limits = meters.limit(name, clients, each=each, reserve=reserve)
@@ -256,7 +256,7 @@ class Listener(DnsSockets):
             restrict = partial(socket_filter.bind_to_interface, interface="lo")
         super().__init__(Endpoint(address, port), restrict, MAX_CONNECTIONS)
         self._answer = answer
-        self._limit = RateLimiter(MAX_QUERIES_PER_S, MAX_QUERIES_PER_S)
+        self._limit = RateLimiter(Rate(per_s=MAX_QUERIES_PER_S, burst=MAX_QUERIES_PER_S))
 
     def _open_senders(self, stack: AsyncExitStack, datagrams: socket.socket) -> None:
         # The chains count a batch of datagrams (UDP_SEGMENT) as one packet, so it must stay one.

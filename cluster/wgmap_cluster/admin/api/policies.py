@@ -16,7 +16,7 @@ from wgmap.clock import now
 from wgmap.config import NameField, Section
 from wgmap.errors import ConfigError, NotFoundError, UnavailableError
 from wgmap.internet import is_public
-from wgmap.limits.token_bucket import RateLimiter
+from wgmap.limits.token_bucket import Rate, RateLimiter
 from wgmap.protocol.grants import Service
 from wgmap_cluster.admin import policy_diff
 from wgmap_cluster.admin.api.caller import ROOT, Caller
@@ -43,7 +43,7 @@ from wgmap_cluster.state.rows import MAX_POLICY_CHUNKS, POLICY_CHUNK_BYTES, Peer
 from wgmap_cluster.stream.notes import ClusterTime
 
 MAX_BODY_BYTES = 2 * file.OPERATOR_LIMITS.text_bytes  # JSON escapes quotes and line ends.
-TENANT_RATE = (0.5, 20)  # comparisons and changes per second, and burst, at each server
+TENANT_RATE = Rate(per_s=0.5, burst=20)  # comparisons and changes, at each server
 MAX_SUMMARY = 256  # characters in the audit trail
 EndName: TypeAlias = Annotated[
     str, Field(max_length=63, description="The name of a peer, or an overlay address.")
@@ -138,7 +138,7 @@ class Policies:
         self._execute = execute
         self._confirmations = confirmations
         self._children = PolicyChildren(meter)
-        self._tenant_limit = RateLimiter(*TENANT_RATE)
+        self._tenant_limit = RateLimiter(TENANT_RATE)
         self._busy_tenants: set[int | None] = set()
 
     def routes(self) -> list[Route]:

@@ -10,7 +10,7 @@ from typing_extensions import TypedDict
 from wgmap.clock import now
 from wgmap.config import NameField
 from wgmap.errors import UnavailableError
-from wgmap.limits.token_bucket import RateLimiter
+from wgmap.limits.token_bucket import Rate, RateLimiter
 from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.confirmations import Confirmations, ConfirmedView
 from wgmap_cluster.admin.api.fields import Number, TenantRef, format_key, format_prefixes
@@ -23,9 +23,9 @@ from wgmap_cluster.state.state import State
 
 MAX_TENANT_PREFIXES = 4000  # in one response, which is built without yielding
 MAX_REVOCATIONS = 1000  # in one response
-# Per second and burst, for each tenant at each server. All agents of the cluster follow the numbers
+# Revocations of each tenant at each server. All agents of the cluster follow the numbers
 # of revocations, which have 32 bits.
-TENANT_RATE = (1.0, 20_000)
+TENANT_RATE = Rate(per_s=1.0, burst=20_000)
 RevocationLimit: TypeAlias = Annotated[int, Field(ge=1, le=MAX_REVOCATIONS)]
 
 
@@ -60,7 +60,7 @@ class Revocations:
     def __init__(self, machine: Machine, confirmations: Confirmations) -> None:
         self._machine = machine
         self._confirmations = confirmations
-        self._tenant_limit = RateLimiter(*TENANT_RATE)
+        self._tenant_limit = RateLimiter(TENANT_RATE)
 
     def routes(self) -> list[Route]:
         """Return the routes of this resource."""

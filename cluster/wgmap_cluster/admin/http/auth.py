@@ -18,7 +18,7 @@ from wgmap.daemon.log import Log
 from wgmap.errors import ForbiddenError, UnavailableError
 from wgmap.limits.limit import Limit
 from wgmap.limits.sources import source_of
-from wgmap.limits.token_bucket import RateLimiter
+from wgmap.limits.token_bucket import Rate, RateLimiter
 from wgmap_cluster.admin import tokens
 from wgmap_cluster.admin.api.caller import Caller
 from wgmap_cluster.admin.api.root import AdminApi
@@ -32,10 +32,11 @@ from wgmap_cluster.admin.oidc.provider import Provider
 from wgmap_cluster.admin.tokens import Person, Principal, TokenError
 from wgmap_cluster.runtime.rate_limit import cpu_time_s
 
-REQUESTS = (50.0, 200)  # per second and burst, for each token
-TENANT_REQUESTS = (100.0, 400)  # likewise for all tokens of one tenant
-FAILURES = (0.5, 10)  # likewise for each source's requests without a valid token; then 429
-LOGGED_FAILURES = ((0.1, 10), (1.0, 100))  # lines in the journal: of each source, and of all
+REQUESTS = Rate(per_s=50.0, burst=200)  # for each token
+TENANT_REQUESTS = Rate(per_s=100.0, burst=400)  # for all tokens of one tenant
+FAILURES = Rate(per_s=0.5, burst=10)  # a source's requests without a valid token; then 429
+LOGGED_SOURCE_FAILURES = Rate(per_s=0.1, burst=10)  # lines in the journal, for each source
+LOGGED_FAILURES = Rate(per_s=1.0, burst=100)  # for all sources together
 _IS_LAST = web.RequestKey("is_last", bool)  # on its connection
 _IS_WITHIN_FAILURES = web.RequestKey("is_within_failures", bool)
 _LOG = Log("admin")
@@ -54,12 +55,12 @@ class Guard:
         self._barrier = api.barrier
         self._provider = provider
         self._connections = connections
-        self._requests = RateLimiter(*REQUESTS)
-        self._tenant_requests = RateLimiter(*TENANT_REQUESTS)
+        self._requests = RateLimiter(REQUESTS)
+        self._tenant_requests = RateLimiter(TENANT_REQUESTS)
         self._meter = api.meter
         self._time = api.time
-        self._failures = RateLimiter(*FAILURES)
-        self._logged_failures = Limit(*LOGGED_FAILURES)
+        self._failures = RateLimiter(FAILURES)
+        self._logged_failures = Limit(each=LOGGED_SOURCE_FAILURES, total=LOGGED_FAILURES)
         self._counters = api.counters
 
     @web.middleware

@@ -25,13 +25,13 @@ from aiohttp import web
 
 from wgmap.addresses import Endpoint
 from wgmap.clock import now
-from wgmap.limits.token_bucket import RateLimiter
+from wgmap.limits.token_bucket import Rate, RateLimiter
 from wgmap_cluster.admin import tokens
 from wgmap_cluster.admin.http.routing import MAX_TENANT_BODY_BYTES
 from wgmap_cluster.admin.metering import Meter
 from wgmap_cluster.listeners.acceptor import Acceptor, ClientSocket, start_tls
 from wgmap_cluster.listeners.certificates import Certificate
-from wgmap_cluster.runtime.rate_limit import CpuBudget
+from wgmap_cluster.runtime.rate_limit import CpuBudget, cpu_rate
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Role
 from wgmap_cluster.stream.notes import ClusterTime
@@ -47,12 +47,12 @@ USED_UP_BYTES = 1 << 20  # After these, an answer tells the client to connect ag
 MAX_RECORDS = 256  # of TLS, before a connection's first admitted request and after each
 MAX_READ_BYTES = 4096  # from one connection in one event-loop iteration
 RECORD_S = 0.000012  # of CPU time for the costliest record, a KeyUpdate
-HANDSHAKES = (100.0, 600)  # per second and burst, of all sources
-SOURCE_HANDSHAKES = (50.0, 300)  # likewise of each
+HANDSHAKES = Rate(per_s=100.0, burst=600)  # of all sources
+SOURCE_HANDSHAKES = Rate(per_s=50.0, burst=300)  # of each source
 HANDSHAKE_S = 0.002  # of CPU time, charged to a tenant when its token is authenticated
 MAX_OPERATOR_SOURCES = 256  # The least recently used source is evicted.
 COLLECT_EVERY = 512  # connections between two garbage collections
-FULL_COLLECTIONS = (0.03, 0.0)  # their fraction of a CPU; each takes 0.3 s at 100,000 peers
+FULL_COLLECTIONS = cpu_rate(share=0.03, burst_s=0.0)  # Each takes 0.3 s at 100,000 peers.
 _RECORD_HEADER = struct.Struct("!B2xH")  # type and length (RFC 8446, section 5.1)
 _RECORD_TYPES = range(20, 24)  # OpenSSL also takes a hello of SSL 2, which has another header.
 
@@ -147,9 +147,9 @@ class Connections(Acceptor[Connection]):
         self._open: dict[asyncio.BaseProtocol, Connection] = {}  # the oldest first
         self._accepted = 0
         self._has_waiting = asyncio.Event()
-        self._handshakes = RateLimiter(*HANDSHAKES)
-        self._source_handshakes = RateLimiter(*SOURCE_HANDSHAKES)
-        self._full_collections = CpuBudget(*FULL_COLLECTIONS)
+        self._handshakes = RateLimiter(HANDSHAKES)
+        self._source_handshakes = RateLimiter(SOURCE_HANDSHAKES)
+        self._full_collections = CpuBudget(FULL_COLLECTIONS)
 
     async def serve(
         self, listener: socket.socket, factory: Callable[[], asyncio.Protocol], tls: Certificate
@@ -193,7 +193,7 @@ class Connections(Acceptor[Connection]):
         """Pick the next connection for a handshake and charge its source; None if rate-limited."""
         time_s = now()
         limit = self._source_handshakes
-        _, burst = SOURCE_HANDSHAKES
+        burst = SOURCE_HANDSHAKES.burst
 
         def rank(protocol: asyncio.BaseProtocol) -> tuple[bool, float]:
             source = self._open[protocol].source

@@ -17,7 +17,7 @@ from wgmap.clock import now
 from wgmap.daemon import tcp_listener
 from wgmap.daemon.log import Log
 from wgmap.errors import ConfigError
-from wgmap.limits.token_bucket import RateLimiter
+from wgmap.limits.token_bucket import Rate, RateLimiter
 from wgmap.net import unix
 from wgmap_cluster.admin.api.caller import Caller
 from wgmap_cluster.admin.api.root import AdminApi
@@ -36,8 +36,9 @@ from wgmap_cluster.listeners.certificates import Certificate
 SHUTDOWN_S = 3.0
 KEEPALIVE_S = 15.0  # of a connection without requests
 MAX_HEADER_BYTES = len("Authorization: Bearer \r\n") + MAX_ID_TOKEN_BYTES  # of one header
-LOGGED_LINES = (0.1, 100)  # per second and burst
-_HTTP_ERRORS = RateLimiter(0.1, 10)  # log lines; any client can cause errors inside aiohttp
+LOGGED_LINES = Rate(per_s=0.1, burst=100)
+# Limits log lines, because any client can cause errors inside aiohttp.
+_HTTP_ERRORS = RateLimiter(Rate(per_s=0.1, burst=10))
 _LOG = Log("admin")
 
 
@@ -138,7 +139,7 @@ def make_app(routes: Iterable[Route], api: AdminApi, guard: Guard | None = None)
     app = web.Application(middlewares=[problems, authenticate])
     app[SERVER] = api.name
     app[TIME] = api.time
-    app[LOG_LIMIT] = RateLimiter(*LOGGED_LINES)
+    app[LOG_LIMIT] = RateLimiter(LOGGED_LINES)
     # Unlike add_get and add_routes, add_route adds no HEAD: only the listed routes are served.
     for route in routes:
         app.router.add_route(route.method, route.path, make_handler(route, api.barrier))

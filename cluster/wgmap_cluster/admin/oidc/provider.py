@@ -14,13 +14,13 @@ import aiohttp
 from wgmap.clock import now
 from wgmap.daemon.log import Log
 from wgmap.errors import UnavailableError
-from wgmap.limits.token_bucket import RateLimiter
+from wgmap.limits.token_bucket import Rate, RateLimiter
 from wgmap_cluster.admin.oidc import discovery, id_tokens
 from wgmap_cluster.config import OidcSection
 
 REFRESH_S = 300.0  # A key that the provider withdraws stays valid for this long.
 MAX_KEY_AGE_S = 86_400.0  # Otherwise a thief of a key could keep it valid by blocking the provider.
-FETCHES = (0.1, 2)  # per second and burst
+FETCHES = Rate(per_s=0.1, burst=2)
 FETCH_TIMEOUT_S = 4.0  # for both documents
 _LOG = Log("admin.oidc")
 
@@ -34,7 +34,7 @@ class Provider:
         self._keys: id_tokens.Keys = {}
         self._fetched_at = 0.0
         self._has_failed = False  # in the last fetch
-        self._fetches = RateLimiter(*FETCHES)
+        self._fetches = RateLimiter(FETCHES)
         self._fetching = asyncio.Lock()
 
     @property

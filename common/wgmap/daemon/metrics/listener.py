@@ -22,13 +22,13 @@ from wgmap.daemon.log import Log
 from wgmap.daemon.metrics.families import render
 from wgmap.daemon.stream_server import StreamServer
 from wgmap.errors import ConfigError
-from wgmap.limits.token_bucket import RateLimiter
+from wgmap.limits.token_bucket import Rate, RateLimiter
 from wgmap.net import unix
 
 MAX_HEAD = 8192  # bytes of a request's line and headers
 MAX_CLIENTS = 8  # A further client evicts the oldest.
 REQUEST_TIMEOUT_S = 5.0  # slower clients are disconnected
-RENDER_RATE = (100_000.0, 1_000_000)  # microseconds of CPU time: per second, and burst
+RENDER_RATE = Rate(per_s=100_000.0, burst=1_000_000)  # in microseconds of CPU time
 SOCKET_MODE = 0o660
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 PLAIN = "text/plain; charset=utf-8"
@@ -58,7 +58,7 @@ class MetricsServer:
         self._listen = listen
         self._page = page
         self._ready = ready
-        self._budget = RateLimiter(*RENDER_RATE)
+        self._budget = RateLimiter(RENDER_RATE)
         self._last_answers: dict[bytes, bytes] = {}  # by path
         self._server = StreamServer(self._serve, MAX_CLIENTS, MAX_HEAD, log, evicts=True)
 

@@ -23,7 +23,7 @@ LIST_LENGTH = 256
 BUSY_S = 60  # A key that had many connections counts as busy for this long.
 
 
-class Rate(NamedTuple):
+class PacketRate(NamedTuple):
     """The rate and burst of an nftables token bucket, in packets."""
 
     per_s: int
@@ -59,8 +59,8 @@ class Reserve(NamedTuple):
     total limit is thus left for senders below ``quiet``.
     """
 
-    quiet: Rate
-    busy: Rate
+    quiet: PacketRate
+    busy: PacketRate
 
 
 class Senders(NamedTuple):
@@ -117,9 +117,9 @@ class Meters:
         name: str,
         senders: Sequence[Senders],
         *,
-        each: Rate | ByteRate | None = None,
+        each: PacketRate | ByteRate | None = None,
         reserve: Reserve | None = None,
-        total: Rate | None = None,
+        total: PacketRate | None = None,
         verdict: str = "drop",
     ) -> list[str]:
         """Return the nft rules that apply ``verdict`` to the packets above a rate limit.
@@ -135,7 +135,7 @@ class Meters:
             rules.append(f"{total.excess} {verdict}")
         return rules
 
-    def limit_networks(self, name: str, rates: Mapping[int, Rate]) -> list[str]:
+    def limit_networks(self, name: str, rates: Mapping[int, PacketRate]) -> list[str]:
         """Return the rules that rate-limit IPv6 source prefixes. ``rates`` are by prefix length."""
         rules = []
         for length in sorted(rates, reverse=True):
@@ -144,11 +144,11 @@ class Meters:
             rules.append(f"{too_fast} drop")
         return rules
 
-    def over_rate(self, name: str, key: str, rate: Rate | ByteRate) -> str:
+    def over_rate(self, name: str, key: str, rate: PacketRate | ByteRate) -> str:
         """Return the nft match for packets above a rate limit per ``key``, such as the source."""
         return f"update {self._declare_buckets(name, key, rate)} {{ {key} {rate.excess} }}"
 
-    def within_rate(self, name: str, key: str, rate: Rate) -> str:
+    def within_rate(self, name: str, key: str, rate: PacketRate) -> str:
         """Return the nft match for packets within a rate limit per ``key``, such as the source.
 
         If the set of token buckets is full, new keys do not match, so an accept rule fails closed.
@@ -191,17 +191,17 @@ class Meters:
 
     def over_refill(self, name: str, key: str, share: int) -> str:
         """Return the nft match for new connections above ``share`` per REFILL_S for one ``key``."""
-        return self.over_rate(name, key, Rate(max(1, share // REFILL_S), share))
+        return self.over_rate(name, key, PacketRate(max(1, share // REFILL_S), share))
 
     def _for_each(
-        self, name: str, senders: Iterable[Senders], rate: Rate | ByteRate, verdict: str
+        self, name: str, senders: Iterable[Senders], rate: PacketRate | ByteRate, verdict: str
     ) -> list[str]:
         return [
             f"{match} {self.over_rate(name + suffix, key, rate)} {verdict}".lstrip()
             for key, suffix, match in senders
         ]
 
-    def _declare_buckets(self, name: str, key: str, rate: Rate | ByteRate) -> str:
+    def _declare_buckets(self, name: str, key: str, rate: PacketRate | ByteRate) -> str:
         """Declare an nft set with a token bucket per key, and return ``@NAME`` for use in a rule.
 
         A bucket expires only after it has refilled, so no sender gains tokens by pausing.

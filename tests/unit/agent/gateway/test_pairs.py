@@ -89,7 +89,7 @@ class Gateway:
     def learn(self, source: str, *destinations: str) -> None:
         for destination in destinations:
             self.send(source, destination)
-            self.run(1 / limits.PACKETS_PER_S)
+            self.run(1 / limits.PACKET_RATE.per_s)
 
     def run(self, seconds: float = 0.0) -> None:
         end = self.now + seconds
@@ -244,17 +244,17 @@ def test_an_address_pair_expires_when_its_packet_counter_stops_growing(gateway: 
 def test_a_scanning_sender_has_a_limited_queue_and_its_lookups_do_not_starve_others(
     gateway: Gateway,
 ) -> None:
-    for offset in range(limits.PACKET_BURST):
+    for offset in range(limits.PACKET_RATE.burst):
         gateway.send(numbered(offset), PHONE)
     gateway.send(TABLET, HOST)
     gateway.run(1)
     assert len(gateway.server.queries) == limits.MAX_PACKETS + 1
-    assert gateway.server.queries.index((TABLET, HOST)) <= limits.QUERY_BURST + 1
+    assert gateway.server.queries.index((TABLET, HOST)) <= limits.QUERY_RATE.burst + 1
     assert gateway.muted == set()
 
 
 def test_a_sender_that_floods_from_many_addresses_is_muted_for_a_while(gateway: Gateway) -> None:
-    for offset in range(limits.PACKET_BURST + 1):
+    for offset in range(limits.PACKET_RATE.burst + 1):
         gateway.send(numbered(offset), PHONE)
     gateway.run()
     assert gateway.muted == {f"{HOST}/32", str(ROUTED)}

@@ -21,6 +21,7 @@ from support.builders import groups, state_machine
 from support.builders.state_machine import ORIGIN
 from support.builders.tls_api import Opened, issue, opening
 from support.processes.ui_proxy import proxied
+from wgmap.limits.token_bucket import Rate
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin.api import policies
 from wgmap_cluster.admin.http import auth, ui_files
@@ -122,10 +123,10 @@ PARAMETERS = {
 
 @pytest.fixture
 async def opened(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Opened]:
-    monkeypatch.setattr(auth, "REQUESTS", (1.0, 10_000))
-    monkeypatch.setattr(auth, "TENANT_REQUESTS", (1.0, 10_000))
-    monkeypatch.setattr(policies, "TENANT_RATE", (1.0, 10_000))
-    monkeypatch.setattr(auth, "FAILURES", (1.0, 10_000))
+    monkeypatch.setattr(auth, "REQUESTS", Rate(per_s=1.0, burst=10_000))
+    monkeypatch.setattr(auth, "TENANT_REQUESTS", Rate(per_s=1.0, burst=10_000))
+    monkeypatch.setattr(policies, "TENANT_RATE", Rate(per_s=1.0, burst=10_000))
+    monkeypatch.setattr(auth, "FAILURES", Rate(per_s=1.0, burst=10_000))
     async with opening(tmp_path) as made:
         await made.cluster.set_tenant(OWN, name="own")
         await enrol_a1(made)

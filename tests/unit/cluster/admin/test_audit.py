@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from support.builders.state_machine import ORIGIN, Driver, enrol, set_tenant
 from support.builders.tls_api import issue, opening
+from wgmap.limits.token_bucket import Rate
 from wgmap_cluster.admin.audit_journal import ENTRIES_PER_BATCH, AuditJournal
 from wgmap_cluster.admin.http import auth
 from wgmap_cluster.state.commands import Note
@@ -53,7 +54,7 @@ async def test_invalid_tokens_are_all_counted_but_their_logging_is_rate_limited(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(auth, "now", lambda: 0.0)
-    monkeypatch.setattr(auth, "LOGGED_FAILURES", ((1.0, 2), (1.0, 100)))
+    monkeypatch.setattr(auth, "LOGGED_SOURCE_FAILURES", Rate(per_s=1.0, burst=2))
     async with opening(tmp_path) as opened:
         for token in (None, "admin.secret", "secret", "third"):
             await opened.ask("GET", "/v1/whoami", token)

@@ -20,6 +20,7 @@ from support.builders.state_machine import ORIGIN
 from support.builders.tls_api import Opened, issue, opening
 from support.waiting import TIMEOUT_S, eventually
 from wgmap.addresses import Endpoint
+from wgmap.limits.token_bucket import Rate
 from wgmap_cluster.admin.api import openapi
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.http import connections
@@ -174,8 +175,8 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Mock:
     """Stop the clock, and allow four handshakes at once, and two of each source."""
     stopped = Mock(return_value=0.0)
     monkeypatch.setattr(connections, "now", stopped)
-    monkeypatch.setattr(connections, "HANDSHAKES", (128.0, 4))
-    monkeypatch.setattr(connections, "SOURCE_HANDSHAKES", (64.0, 2))
+    monkeypatch.setattr(connections, "HANDSHAKES", Rate(per_s=128.0, burst=4))
+    monkeypatch.setattr(connections, "SOURCE_HANDSHAKES", Rate(per_s=64.0, burst=2))
     return stopped
 
 

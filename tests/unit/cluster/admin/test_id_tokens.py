@@ -29,6 +29,7 @@ from support.processes.supervisor import Server
 from support.waiting import eventually
 from wgmap.cli.api_client import Client, url_targets
 from wgmap.errors import WgmapError
+from wgmap.limits.token_bucket import Rate
 from wgmap_cluster.admin.http import auth
 from wgmap_cluster.admin.oidc import discovery, id_tokens, provider
 from wgmap_cluster.config import OidcRole
@@ -92,8 +93,8 @@ async def opened(
     issuer: Issuer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[Opened]:
     """A server that has the first key, and may fetch keys once more."""
-    monkeypatch.setattr(auth, "FAILURES", (NEVER, 40))
-    monkeypatch.setattr(provider, "FETCHES", (NEVER, 2))
+    monkeypatch.setattr(auth, "FAILURES", Rate(per_s=NEVER, burst=40))
+    monkeypatch.setattr(provider, "FETCHES", Rate(per_s=NEVER, burst=2))
     monkeypatch.setattr(provider, "FETCH_TIMEOUT_S", 60)
     monkeypatch.setattr(acceptor, "SWEEP_S", 0.05)
     (tmp_path / "provider").mkdir()

@@ -13,6 +13,7 @@ from aiohttp import ClientResponse, web
 from support.builders import state_machine
 from support.builders.admin_cluster import found
 from support.builders.tls_api import Opened, opening
+from wgmap.limits.token_bucket import Rate
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin.api import openapi
 from wgmap_cluster.admin.api.route import Route
@@ -125,7 +126,7 @@ class Checker:
 
 @pytest.fixture
 async def checker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Checker]:
-    monkeypatch.setattr(auth, "FAILURES", (1e-6, 1))
+    monkeypatch.setattr(auth, "FAILURES", Rate(per_s=1e-6, burst=1))
     async with opening(tmp_path) as opened:
         for number in (1, 2):
             enrolment = state_machine.enrol(f"a{number}", number, f"10.66.1.{number}/32")

@@ -11,6 +11,7 @@ from support.builders.state_machine import ORIGIN, enrol
 from support.builders.tls_api import Opened, opening
 from support.fakes.log import MemoryLog
 from wgmap.errors import UnavailableError
+from wgmap.limits.token_bucket import Rate
 from wgmap_cluster.admin import tokens
 from wgmap_cluster.admin.api.barrier import ReadBarrier
 from wgmap_cluster.admin.api.route import DIAGNOSTIC_PATHS
@@ -88,7 +89,7 @@ async def test_diagnostic_and_refused_requests_cause_no_barrier(opened: Opened) 
 async def test_invalid_tokens_cause_no_barrier_once_their_source_is_rate_limited(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(auth, "FAILURES", (1e-6, 2))
+    monkeypatch.setattr(auth, "FAILURES", Rate(per_s=1e-6, burst=2))
     async with opening(tmp_path) as opened:
         statuses = [(await opened.ask("GET", "/v1/peers", "guess"))[0] for _ in range(4)]
     assert (statuses, opened.cluster.log.barriers) == ([401, 401, 429, 429], 2)

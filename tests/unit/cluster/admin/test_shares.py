@@ -12,6 +12,7 @@ import pytest
 from support.builders.state_machine import Driver, enrol, key, set_tenant
 from support.builders.tls_api import Opened, issue, opening
 from wgmap.limits import token_bucket
+from wgmap.limits.token_bucket import Rate
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin import fleet, metering
 from wgmap_cluster.admin.api import paging
@@ -21,6 +22,7 @@ from wgmap_cluster.admin.fleet import ALL, Fleet
 from wgmap_cluster.admin.http import auth, connections, routing
 from wgmap_cluster.admin.metering import Meter
 from wgmap_cluster.runtime import rate_limit
+from wgmap_cluster.runtime.rate_limit import cpu_rate
 from wgmap_cluster.state.rows import Role
 from wgmap_cluster.stream import log_share
 
@@ -38,7 +40,7 @@ def stopped_clocks(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 async def opened(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Opened]:
-    monkeypatch.setattr(auth, "TENANT_REQUESTS", (1.0, REQUESTS))
+    monkeypatch.setattr(auth, "TENANT_REQUESTS", Rate(per_s=1.0, burst=REQUESTS))
     async with opening(tmp_path) as made:
         for name, tenant in (("first", HOSTILE), ("second", HOSTILE), ("victim", VICTIM)):
             await made.cluster.apply(set_tenant(tenant))
@@ -76,7 +78,7 @@ async def test_a_tenant_over_its_cpu_quota_has_its_running_requests_paused(
     steps: list[str] = []
     monkeypatch.setattr(token_bucket, "MAX_DEBT_S", 1e6)
     monkeypatch.setattr(rate_limit, "thread_time", lambda: 1000.0 * steps.count("h"))
-    monkeypatch.setattr(metering, "TOTAL_CPU", (1.0, 1e6))
+    monkeypatch.setattr(metering, "TOTAL_CPU", cpu_rate(share=1.0, burst_s=1e6))
     meter = Meter()
     hostile = asyncio.gather(*(meter.run(HOSTILE, work(steps, "h", 5)) for _ in range(10)))
     await meter.run(VICTIM, work(steps, "v", 10))
@@ -157,7 +159,7 @@ async def test_only_an_operator_may_send_a_huge_body(opened: Opened) -> None:
 async def test_queries_to_the_responders_are_rate_limited_per_tenant(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(log_share, "TENANT_RATE", (0.001, 100))
+    monkeypatch.setattr(log_share, "TENANT_RATE", Rate(per_s=0.001, burst=100))
     async with opening(tmp_path) as opened:
         tokens = {}
         for tenant in (HOSTILE, VICTIM):

@@ -183,7 +183,7 @@ async def test_a_client_that_asks_too_often_is_rate_limited(
         asked = (opened.ask("GET", "/v1/servers", token) for _ in range(count))
         return [status for status, _ in await asyncio.gather(*asked)]
 
-    guesses = await many("guess", FAILURES[1] + 5)
+    guesses = await many("guess", FAILURES.burst + 5)
     assert set(guesses) == {401, 429}
     assert (await opened.ask("GET", "/v1/status", "guess"))[0] == 429
     assert opened.headers["Retry-After"]
@@ -192,7 +192,7 @@ async def test_a_client_that_asks_too_often_is_rate_limited(
     headers = {"Authorization": f"Bearer {opened.tokens['read']}"}
     async with aiohttp.ClientSession(connector=connector, headers=headers) as session:
         statuses = set()
-        for _ in range(3 * REQUESTS[1]):
+        for _ in range(3 * REQUESTS.burst):
             async with session.get(opened.url + "/v1/servers") as response:
                 statuses.add(response.status)
             if 429 in statuses:

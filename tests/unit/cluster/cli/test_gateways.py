@@ -16,6 +16,7 @@ from support.builders import state_machine
 from support.builders.admin_cluster import Ended, serving, wgmap
 from support.builders.tls_api import Opened, opening
 from wgmap.errors import ConfigError, ExitCode
+from wgmap.limits.token_bucket import Rate
 from wgmap.protocol import trust
 from wgmap.protocol.shared_gateways import (
     SEATS,
@@ -129,7 +130,7 @@ class Isp:
 
 @pytest.fixture
 async def isp(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Isp]:
-    monkeypatch.setattr(auth, "REQUESTS", (1.0, 10_000))
+    monkeypatch.setattr(auth, "REQUESTS", Rate(per_s=1.0, burst=10_000))
     async with opening(tmp_path) as opened:
         isp = Isp(opened, {})
         await isp.run(f"gateway add edge --address 192.0.2.100 --key {SECRET.public}")

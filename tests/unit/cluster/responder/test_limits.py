@@ -25,7 +25,7 @@ from support.builders.tables import (
     unmapped,
 )
 from support.fakes.responder import map_register
-from wgmap.limits.token_bucket import MAX_DEBT_S
+from wgmap.limits.token_bucket import MAX_DEBT_S, Rate
 from wgmap.lisp import wire
 from wgmap.lisp.codec import TYPE_MAP_NOTIFY, TYPE_MAP_REPLY, acknowledgement, encode
 from wgmap.lisp.messages import Eid, Encapsulated, MapRequest, RequestRecord
@@ -184,7 +184,11 @@ def test_a_peer_is_charged_for_the_notifications_and_retransmissions_of_its_look
 
 
 def test_acknowledging_large_notifications_does_not_use_up_the_senders_budget() -> None:
-    network = Network(*router("a1"), *hosts(2, 3), settings=replace(SETTINGS, per_pair=(1.0, 9999)))
+    network = Network(
+        *router("a1"),
+        *hosts(2, 3),
+        settings=replace(SETTINGS, per_pair=Rate(per_s=1.0, burst=9999)),
+    )
     for number in range(400):
         acknowledge(network, network.ask("a1", address(2), nonce=NONCE + number))
     assert network.service.counters["notification.acknowledged"] > 100
@@ -198,7 +202,9 @@ def test_acknowledging_large_notifications_does_not_use_up_the_senders_budget() 
 @pytest.mark.slow
 def test_the_changes_of_a_peer_are_paced_by_the_traffic_to_its_subscribers() -> None:
     subscribers = range(10, 310)
-    settings = replace(SETTINGS, changes_per_subject=(1000.0, 1000))  # or that limit comes first
+    settings = replace(
+        SETTINGS, changes_per_subject=Rate(per_s=1000.0, burst=1000)
+    )  # or that limit comes first
     network = Network(*router("a1"), *hosts(2, *subscribers), settings=settings)
     for number in subscribers:
         network.ask(f"a{number}", "10.66.200.1/32", nonce=1)
@@ -218,7 +224,7 @@ def test_the_changes_of_a_peer_are_paced_by_the_traffic_to_its_subscribers() -> 
 
 
 def test_an_operators_change_of_a_peer_over_its_budget_is_delayed_only_for_seconds() -> None:
-    settings = replace(SETTINGS, fan_out=(1.0, 1))
+    settings = replace(SETTINGS, fan_out=Rate(per_s=1.0, burst=1))
     subscribers = range(10, 110)
     network = Network(*router("a1"), *hosts(*subscribers), settings=settings)
     for number in subscribers:
@@ -230,7 +236,7 @@ def test_an_operators_change_of_a_peer_over_its_budget_is_delayed_only_for_secon
 
 
 def test_subscribers_that_acknowledge_nothing_do_not_delay_the_next_change() -> None:
-    settings = replace(SETTINGS, fan_out=(1.0, 25))
+    settings = replace(SETTINGS, fan_out=Rate(per_s=1.0, burst=25))
     subscribers = range(10, 20)
     network = Network(*hosts(1, *subscribers), settings=settings)
     for number in subscribers:

@@ -26,6 +26,7 @@ from support.builders.tables import (
 )
 from support.builders.tables import told as tells
 from wgmap.addresses import prefix_from_bytes
+from wgmap.limits.token_bucket import Rate
 from wgmap.lisp.codec import decode, encode
 from wgmap.lisp.messages import BEGINS, NOTIFIES, Eid, MapNotify, MapNotifyAck, MapRequest
 from wgmap.lisp.messages import Action as MapReplyAction
@@ -250,7 +251,9 @@ def test_a_lookup_by_an_unregistered_peer_or_for_itself_causes_no_notification()
 
 
 def test_peer_notifications_are_limited_for_requester_and_destination_and_counted() -> None:
-    settings = replace(SETTINGS, per_pair=(1.0, 3), per_destination=(1.0, 5))
+    settings = replace(
+        SETTINGS, per_pair=Rate(per_s=1.0, burst=3), per_destination=Rate(per_s=1.0, burst=5)
+    )
     network = Network(*THREE, settings=settings)
     asked = [network.ask("a1", "10.66.2.1/32") for _ in range(10)]
     assert sum(bool(notifies(actions)) for actions in asked) == 3
@@ -599,7 +602,7 @@ def test_a_move_does_not_wait_while_a_revocation_goes_to_all_agents() -> None:
 def test_a_revocation_goes_to_a_large_fleet_at_a_fixed_rate(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(notifier, "BROADCAST_RATE", (100.0, 50))
+    monkeypatch.setattr(notifier, "BROADCAST_RATE", Rate(per_s=100.0, burst=50))
     network = crowded(298)
     reached = {address for address, _ in notifies(revoked(network, "a2"))}
     counts = []

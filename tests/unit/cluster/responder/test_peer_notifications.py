@@ -15,6 +15,7 @@ from support.builders.tables import (
     told,
 )
 from wgmap.daemon.metrics.histogram import total
+from wgmap.limits.token_bucket import Rate
 from wgmap.lisp.codec import acknowledgement, encode
 from wgmap.lisp.messages import MapNotify, MapNotifyAck
 from wgmap_cluster.responder import outbox
@@ -162,7 +163,7 @@ def test_a_peer_revoked_meanwhile_gives_no_latency_sample_and_no_timeout() -> No
 
 
 def test_a_rate_limited_notification_gives_no_latency_sample_and_no_timeout() -> None:
-    limited = replace(SETTINGS, per_destination=(1.0, 1))
+    limited = replace(SETTINGS, per_destination=Rate(per_s=1.0, burst=1))
     network = Network(*THREE, settings=limited)
     network.acknowledge(network.ask("a1", "10.66.2.1/32"))
     assert not notifies(network.ask("a3", "10.66.2.1/32"))

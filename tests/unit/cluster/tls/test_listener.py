@@ -18,7 +18,7 @@ from support.builders import tls
 from support.waiting import TIMEOUT_S, eventually
 from wgmap.addresses import Endpoint
 from wgmap.errors import ConfigError, UnavailableError
-from wgmap.limits.token_bucket import RateLimiter
+from wgmap.limits.token_bucket import Rate, RateLimiter
 from wgmap.net import tls_link
 from wgmap.net.wireguard_cookie import read_cookie, with_cookie
 from wgmap.protocol import nat_probe, search
@@ -296,8 +296,8 @@ async def test_empty_frames_use_up_the_byte_credit_of_a_connection(
 async def test_a_source_over_its_rate_limit_is_delayed_and_another_source_is_not(
     site: Site,
 ) -> None:
-    site.listener._message_limit = RateLimiter(1.0, 2)
-    site.listener._reserves = RateLimiter(1.0, 0)
+    site.listener._message_limit = RateLimiter(Rate(per_s=1.0, burst=2))
+    site.listener._reserves = RateLimiter(Rate(per_s=1.0, burst=0))
     flooder = await site.connect("127.0.0.2")
     await flooder.send_bytes(INITIATION)  # This costs more than the burst.
     await (await site.connect("127.0.0.3")).send_bytes(DATA)
@@ -310,7 +310,7 @@ async def test_a_source_over_its_rate_limit_is_delayed_and_another_source_is_not
 
 async def test_a_cgnat_port_block_has_a_reserve_beyond_its_sources_message_rate(site: Site) -> None:
     site.listener._message_limit = Mock(**{"debt_s.return_value": 0.0})
-    site.listener._reserves = RateLimiter(0.001, 3)
+    site.listener._reserves = RateLimiter(Rate(per_s=0.001, burst=3))
     assert await site.count_passing(await site.connect(), 5) == 5
     assert site.listener._message_limit.charge.call_count == 2
 

@@ -6,6 +6,7 @@ import pytest
 
 from wgmap.limits.limit import Limit
 from wgmap.limits.sources import CUSTOMER_PREFIX, SITE_PREFIX, SUBNET_PREFIX, source_of
+from wgmap.limits.token_bucket import Rate
 
 
 @pytest.mark.parametrize(
@@ -43,7 +44,7 @@ def test_a_port_block_has_256_ports_of_one_source() -> None:
 
 
 def test_one_customers_ipv6_subnets_cannot_exhaust_the_total_rate_limit() -> None:
-    limit = Limit(each=(1.0, 4), total=(1.0, 16))
+    limit = Limit(each=Rate(per_s=1.0, burst=4), total=Rate(per_s=1.0, burst=16))
     subnets = [ip_address(f"2001:db8:0:{number:x}::1") for number in range(256)]
     assert sum(limit.allows(source_of(address), 0.0) for address in subnets) == 4
 

@@ -5,7 +5,7 @@ import re
 import pytest
 
 from wgmap.limits.sources import CUSTOMER_PREFIX
-from wgmap.net.nftables.meters import Meters, Rate, Reserve, addresses
+from wgmap.net.nftables.meters import Meters, PacketRate, Reserve, addresses
 
 
 def test_the_per_sender_rate_limit_rule_precedes_the_shared_limits() -> None:
@@ -13,9 +13,9 @@ def test_the_per_sender_rate_limit_rule_precedes_the_shared_limits() -> None:
     rules = meters.limit(
         "dns",
         addresses(CUSTOMER_PREFIX)[1:],
-        each=Rate(50, 200),
-        reserve=Reserve(quiet=Rate(2, 50), busy=Rate(500, 500)),
-        total=Rate(1000, 1000),
+        each=PacketRate(50, 200),
+        reserve=Reserve(quiet=PacketRate(2, 50), busy=PacketRate(500, 500)),
+        total=PacketRate(1000, 1000),
     )
     source = "ip6 saddr & ffff:ffff:ffff:ff00::"
     assert rules == [
@@ -28,8 +28,12 @@ def test_the_per_sender_rate_limit_rule_precedes_the_shared_limits() -> None:
     assert sorted(declared) == ["busy_dns", "dns6", "quiet_dns6"]
 
 
-@pytest.mark.parametrize(("rate", "timeout_s"), [(Rate(2, 50), 25), (Rate(600, 2200), 4)])
-def test_a_meter_keeps_an_idle_sender_until_its_bucket_is_full(rate: Rate, timeout_s: int) -> None:
+@pytest.mark.parametrize(
+    ("rate", "timeout_s"), [(PacketRate(2, 50), 25), (PacketRate(600, 2200), 4)]
+)
+def test_a_meter_keeps_an_idle_sender_until_its_bucket_is_full(
+    rate: PacketRate, timeout_s: int
+) -> None:
     meters = Meters()
     meters.over_rate("senders", "ip saddr", rate)
     assert f"timeout {timeout_s}s;" in meters.declarations()
