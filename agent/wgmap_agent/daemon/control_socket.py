@@ -15,7 +15,7 @@ from typing import TypeAlias
 from wgmap import __version__
 from wgmap.addresses import IPAddress
 from wgmap.clock import now
-from wgmap.daemon.log import Log
+from wgmap.daemon.log import Logger
 from wgmap.daemon.stream_server import StreamServer
 from wgmap.errors import ConfigError, UnavailableError, WgmapError
 from wgmap.net import unix
@@ -46,7 +46,7 @@ _STATES = {
 # A step of a trace: its name, whether a packet passes it, and an explanation.
 Step: TypeAlias = tuple[str, bool, str]
 
-log = Log("agent.operator")
+log = Logger("agent.operator")
 
 
 class ControlSocket:

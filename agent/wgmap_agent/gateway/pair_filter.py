@@ -17,7 +17,7 @@ from typing import NoReturn, TypeVar
 
 from wgmap.addresses import IPNetwork
 from wgmap.clock import now
-from wgmap.daemon.log import Log
+from wgmap.daemon.log import Logger
 from wgmap.errors import UnavailableError
 from wgmap.net import sysctl
 from wgmap.net.errors import NetworkError
@@ -46,7 +46,7 @@ NO_FILTER = "the access rules cannot be enforced, so this gateway admits no devi
 NO_FILTER_FIX = f"they need {REQUIREMENTS}; the agent keeps trying"
 T = TypeVar("T")
 
-log = Log("agent.gateway")
+log = Logger("agent.gateway")
 
 
 def layout_of(

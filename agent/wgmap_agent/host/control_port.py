@@ -8,7 +8,7 @@ is not the default, because a NAT may map all ports below 1024 to a few hundred.
 import asyncio
 import errno
 
-from wgmap.daemon.log import Log
+from wgmap.daemon.log import Logger
 from wgmap.wg.interface import InterfaceConfig, WireGuardError, WireGuardInterface
 from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.types import Interface, Kind, StateChange
@@ -18,7 +18,7 @@ SPARE_PORT = 823
 POLL_S = 0.005
 MAX_POLLS = 400
 
-log = Log("agent")
+log = Logger("agent")
 
 
 async def bind(config: AgentConfig, wireguard: WireGuardInterface, kernel: Kernel) -> AgentConfig:

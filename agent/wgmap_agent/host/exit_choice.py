@@ -11,7 +11,7 @@ from math import inf
 from typing import NoReturn
 
 from wgmap.clock import now
-from wgmap.daemon.log import Log
+from wgmap.daemon.log import Logger
 from wgmap.errors import ConfigError, NotFoundError, UnavailableError, WgmapError
 from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.prefixes import is_within
@@ -28,7 +28,7 @@ CHECK_S = 1.0  # between two checks of the exit's state, which send nothing
 RETRY_S = 10.0  # between two queries for the name while the exit does not work
 REFRESH_S = 300.0  # the same while it works
 
-log = Log("agent.exit")
+log = Logger("agent.exit")
 
 
 async def guard(config: AgentConfig, *, keeps_existing: bool = False) -> bool:

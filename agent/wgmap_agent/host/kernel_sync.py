@@ -14,7 +14,7 @@ from typing import NoReturn, Protocol
 
 from wgmap.addresses import IPNetwork
 from wgmap.clock import now
-from wgmap.daemon.log import Log
+from wgmap.daemon.log import Logger
 from wgmap.net.errors import NetworkError
 from wgmap_agent.assignment import membership, overlaps
 from wgmap_agent.config import AgentConfig
@@ -34,7 +34,7 @@ ROUTE_BATCH = 8  # routes of tunnels that are changed before other slow work may
 DIVERTED = "diverted overlay"  # the key of a problem
 CROWDED = "this exit forwards nothing, because it has too many local networks to keep clients from"
 
-log = Log("agent")
+log = Logger("agent")
 
 
 class PacketPath(Protocol):

@@ -9,13 +9,13 @@ from collections.abc import Callable
 from functools import partial
 
 from wgmap.addresses import Endpoint
-from wgmap.daemon.log import Log
+from wgmap.daemon.log import Logger
 from wgmap.errors import UnavailableError
 from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.types import TlsLink
 from wgmap_agent.host.tasks import start_task
 
-log = Log("agent")
+log = Logger("agent")
 
 
 class TlsLinks:

@@ -19,7 +19,7 @@ import msgspec
 
 from wgmap import __version__
 from wgmap.clock import now
-from wgmap.daemon.log import Log
+from wgmap.daemon.log import Logger
 from wgmap.daemon.signals import on_shutdown_signal
 from wgmap.daemon.systemd import notify
 from wgmap.errors import ConfigError, ConflictError, WgmapError
@@ -56,7 +56,7 @@ REPORT_GAP_S = 3.0  # at least, between two reports
 THREADS = 16  # Silent servers and slow tenants can block about half of them.
 LIST_FILE = "list.json"  # the last list, for a restart while no server answers
 
-log = Log("tenants")
+log = Logger("tenants")
 
 
 class Plan(NamedTuple):

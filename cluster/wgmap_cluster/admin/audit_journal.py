@@ -11,7 +11,7 @@ from typing import NoReturn
 
 import msgspec
 
-from wgmap.daemon.log import Log
+from wgmap.daemon.log import Logger
 from wgmap_cluster.runtime import state_dir
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Audit
@@ -19,7 +19,7 @@ from wgmap_cluster.state.rows import Audit
 FILE = "audit-position.json"  # in the state directory
 POLL_S = 1.0
 ENTRIES_PER_BATCH = 100  # API requests are served between batches.
-_LOG = Log("audit")
+_LOG = Logger("audit")
 
 
 class _Position(msgspec.Struct, frozen=True):

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 from datetime import UTC, datetime
 from pathlib import Path
 
-from wgmap.daemon.log import Log
+from wgmap.daemon.log import Logger
 from wgmap.errors import WgmapError
 from wgmap_cluster.admin import backup, backup_store
 from wgmap_cluster.admin.health import MIN_FREE_BYTES
@@ -24,7 +24,7 @@ INTERVAL_S = 86400
 CHECK_S = 1.0
 RETRY_S = 600.0
 _FILES = "????-??-??T??????Z-*.backup"  # the time and the series
-_LOG = Log("admin.backup")
+_LOG = Logger("admin.backup")
 
 
 class DailyBackups:

@@ -11,13 +11,13 @@ import socket
 
 from wgmap.addresses import Endpoint
 from wgmap.daemon import tcp_listener
-from wgmap.daemon.log import Log
+from wgmap.daemon.log import Logger
 from wgmap.errors import ConfigError
 from wgmap_cluster.log.interface import Problem
 
 RETRY_S = 1.0
 BACKLOG = 1024  # connections that wait in the kernel: enough for a burst of anonymous clients
-_LOG = Log("admin")
+_LOG = Logger("admin")
 
 
 class Port:

@@ -8,7 +8,7 @@ from typing import Any, NoReturn
 import msgspec
 from msgspec.structs import replace
 
-from wgmap.daemon.log import Log
+from wgmap.daemon.log import Logger
 from wgmap.errors import UnavailableError
 from wgmap_cluster.admin.health import disk_problem
 from wgmap_cluster.log.interface import LogError, LogStatus, Proposal
@@ -35,7 +35,7 @@ from wgmap_cluster.stream.notes import ServerNote
 
 GRACE_S = 2.0  # the time to wait for an answer beyond the call's own deadline
 LOST = "this server's replica did not confirm {}: check on another server"
-_LOG = Log("admin")
+_LOG = Logger("admin")
 
 
 class Replica:

@@ -20,7 +20,7 @@ from collections.abc import Container, Iterable, Mapping
 from typing import NamedTuple, NoReturn
 
 from wgmap.addresses import host_prefix, relay_prefix, relay_range
-from wgmap.daemon.log import Log
+from wgmap.daemon.log import Logger
 from wgmap.errors import WgmapError
 from wgmap.limits.sources import CUSTOMER_PREFIX, SITE_PREFIX
 from wgmap.limits.token_bucket import Rate
@@ -69,7 +69,7 @@ _PORTS_MODULES = (
     "nf_tables, nft_ct, nft_limit, and for control.also_port nft_chain_nat, nft_connlimit,"
     " nft_fib_inet, nft_numgen and nft_redir, and for control.tls_port nft_fib_inet"
 )
-_LOG = Log("interfaces.firewall")
+_LOG = Logger("interfaces.firewall")
 
 
 class FirewallError(WgmapError):

@@ -12,7 +12,7 @@ from ipaddress import ip_address, ip_interface
 from typing import NoReturn
 
 from wgmap.addresses import IPAddress, IPNetwork, host_prefix
-from wgmap.daemon.log import Log
+from wgmap.daemon.log import Logger
 from wgmap.errors import ConfigError, WgmapError
 from wgmap.net.iproute import Network
 from wgmap.net.routes import MIN_MTU, SCOPE_UNIVERSE, Route
@@ -28,7 +28,7 @@ CONTROL_MTU = 1420  # for relayed packets; the route to the agents has MIN_MTU
 # reached after a few large answers to one tenant. The kernel's WireGuard does not use this queue.
 QUEUE_PACKETS = 8192
 RETRY_S = 1.0
-_LOG = Log("interfaces")
+_LOG = Logger("interfaces")
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,13 +19,13 @@ from typing import Any, Generic, NoReturn, Self, TypeVar
 from wgmap import clock
 from wgmap.addresses import Endpoint
 from wgmap.daemon import tcp_listener
-from wgmap.daemon.log import Log
+from wgmap.daemon.log import Logger
 from wgmap.limits.fair_queue import FairQueue
 from wgmap.limits.sources import source_of
 
 AUTH_TIMEOUT_S = 10.0  # from accept until a client must have authenticated
 SWEEP_S = 1.0  # between two calls of ``Acceptor.expire``
-_LOG = Log("accepting")
+_LOG = Logger("accepting")
 
 
 class ClientSocket(socket.socket):

@@ -13,7 +13,7 @@ from typing import NamedTuple, TypeAlias
 
 import msgspec
 
-from wgmap.daemon.log import Log
+from wgmap.daemon.log import Logger
 from wgmap_cluster.log.interface import MAX_ENTRY_BYTES
 from wgmap_cluster.state import commands, entries, events
 from wgmap_cluster.state.commands import Done, Reason, Refused, RefusedError
@@ -25,7 +25,7 @@ from wgmap_cluster.state.transaction import DamagedStateError, Transaction
 BATCH_BYTES = 64 * 1024  # An entry of this size takes no further command.
 MAX_RESULT_BYTES = MAX_ENTRY_BYTES - 2 * BATCH_BYTES  # of one command's rows
 OutdatedServers: TypeAlias = Callable[[int], Sequence[str]]  # those that cannot read a version
-_LOG = Log("replica")
+_LOG = Logger("replica")
 
 
 class Evaluation(NamedTuple):

@@ -9,14 +9,14 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 
-from wgmap.daemon.log import Log
+from wgmap.daemon.log import Logger
 from wgmap_cluster.log.interface import LogStatus
 from wgmap_cluster.log.voters import OperatorsVoters, RefusedError, voter_names
 from wgmap_cluster.stream.notes import ServerNote, connected_notes
 
 CHECK_INTERVAL_S = 3.0  # Two checks must agree, so the leader has this long for its own handshake.
 MAX_NAMES = 4  # in a note, whose size is limited
-_LOG = Log("replica")
+_LOG = Logger("replica")
 
 
 def newcomers(linked: set[str], voters: OperatorsVoters | None) -> tuple[str, ...]:

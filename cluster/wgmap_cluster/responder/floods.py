@@ -9,7 +9,7 @@ import asyncio
 from typing import NoReturn
 
 from wgmap.clock import now
-from wgmap.daemon.log import Log
+from wgmap.daemon.log import Logger
 from wgmap.limits.token_bucket import Rate, RateLimiter
 from wgmap_cluster.interfaces import firewall
 from wgmap_cluster.responder.stream_consumer import StreamConsumer
@@ -18,7 +18,7 @@ from wgmap_cluster.responder.stream_consumer import StreamConsumer
 # exceeds this only with new addresses, or after the rules were loaded again.
 FLOOD_RATE = Rate(per_s=8000.0, burst=12_000)
 PAUSE_S = 1.0  # between two calls of nft
-_LOG = Log("responder.floods")
+_LOG = Logger("responder.floods")
 
 
 class Floods:

@@ -10,7 +10,7 @@ import threading
 from collections.abc import Mapping
 from pathlib import Path
 
-from wgmap.daemon.log import Log
+from wgmap.daemon.log import Logger
 from wgmap.errors import ConfigError
 
 _PR_SET_NO_NEW_PRIVS = 38  # prctl(2)
@@ -18,7 +18,7 @@ _HEADER = struct.pack("Ii", 0x20080522, 0)  # capset(2): version 3, this thread
 _SETS = struct.Struct("3I12x")  # effective, permitted, inheritable; then their upper halves
 _DAC_OVERRIDE = 1 << 1
 _LIBC = ctypes.CDLL(None, use_errno=True)
-_LOG = Log("capabilities")
+_LOG = Logger("capabilities")
 
 
 def drop(needed: Mapping[Path, int] | None = None) -> None:

@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple
 
-from wgmap.daemon.log import Log
+from wgmap.daemon.log import Logger
 from wgmap.errors import ConfigError, ConflictError
 from wgmap.files import replace_file, sync_directory
 from wgmap.wg import keyfile
@@ -25,7 +25,7 @@ NO_BACKUP = 0  # in place of its time
 _ASIDE = "before-restore-"
 _LOCK = "lock"  # It contains the ID of the process that holds it.
 _MIB = 1024 * 1024
-_LOG = Log("state_dir")
+_LOG = Logger("state_dir")
 
 
 @contextmanager

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from typing import NoReturn
 
 from wgmap.clock import now
-from wgmap.daemon.log import Log, child_environment
+from wgmap.daemon.log import Logger, child_environment
 from wgmap.errors import ConfigError, ExitCode, WgmapError, describe_os_error
 from wgmap_cluster.runtime import watchdog
 
@@ -24,7 +24,7 @@ HEARTBEAT_TIMEOUT_S = 30.0  # longer than a snapshot takes, or a disk stall that
 STABLE_UPTIME_S = 10.0
 FIRST_RESTART_DELAY_S = 0.1
 MAX_RESTART_DELAY_S = 5.0
-_LOG = Log("supervisor")
+_LOG = Logger("supervisor")
 
 
 class LogFailedError(WgmapError):

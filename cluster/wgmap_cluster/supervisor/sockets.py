@@ -9,7 +9,7 @@ from ipaddress import IPv6Address
 
 from wgmap.addresses import Endpoint
 from wgmap.daemon import tcp_listener
-from wgmap.daemon.log import Log
+from wgmap.daemon.log import Logger
 from wgmap.lisp.messages import LISP_PORT
 from wgmap.net.buffers import set_send_buffer
 from wgmap.net.errors import NetworkError, named_errors
@@ -42,7 +42,7 @@ PROBE_BUFFER_BYTES = 1 << 20
 # the tunnel.
 SEND_BUFFER_BYTES = 128 << 20
 TLS_BACKLOG = 4096  # connections; all hosts on TLS come back at once after a restart
-_LOG = Log("supervisor.port")
+_LOG = Logger("supervisor.port")
 
 
 async def open_lisp_socket(

@@ -18,7 +18,7 @@ from aiohttp import web, web_ws
 
 from wgmap.addresses import Endpoint
 from wgmap.clock import now
-from wgmap.daemon.log import Log
+from wgmap.daemon.log import Logger
 from wgmap.limits.token_bucket import Rate, RateLimiter
 from wgmap.net import tls_link
 from wgmap_cluster.listeners.acceptor import start_tls
@@ -33,7 +33,7 @@ BLOCK_MESSAGE_RATE = Rate(per_s=20.0, burst=250)
 HANDSHAKE_COST = 50  # in messages, because WireGuard computes several Diffie-Hellman functions
 # TLS and WebSocket each read this far ahead of a link that waits. Their defaults add up to 768 KB.
 READ_AHEAD_BYTES = 4096
-_LOG = Log("tls")
+_LOG = Logger("tls")
 # aiohttp would log each malformed request, which anybody can send.
 _HTTP_LOG = logging.Logger("wgmap.tls.http", logging.CRITICAL)  # noqa: LOG001  # not configurable
 

@@ -57,13 +57,13 @@ def _truncate_if_full(file: TextIO, max_bytes: int) -> bool:
     return True
 
 
-class Log:
+class Logger:
     """The logger of one component. Keyword arguments become ``key=value`` in the order given."""
 
     __slots__ = ("_logger",)
 
     def __init__(self, component: str) -> None:
-        """Name the component, as in ``Log("replica.feed")``."""
+        """Name the component, as in ``Logger("replica.feed")``."""
         self._logger = logging.getLogger(f"wgmap.{component}")
 
     def debug(self, event: str, /, **values: Any) -> None:

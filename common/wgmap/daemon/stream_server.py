@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from typing import TypeAlias
 
 from wgmap.daemon import tcp_listener
-from wgmap.daemon.log import Log
+from wgmap.daemon.log import Logger
 
 CLOSE_TIMEOUT_S = 5.0  # for a client to read the rest of its response
 Handler: TypeAlias = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
@@ -28,7 +28,7 @@ class StreamServer:
         handler: Handler,
         max_clients: int,
         buffer_bytes: int,
-        log: Log,
+        log: Logger,
         *,
         evicts: bool = False,
     ) -> None:

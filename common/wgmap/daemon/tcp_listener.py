@@ -15,7 +15,7 @@ from ipaddress import ip_address
 from typing import Any
 
 from wgmap.addresses import Endpoint
-from wgmap.daemon.log import Log
+from wgmap.daemon.log import Logger
 from wgmap.net.readiness import wait_readable
 
 ACCEPT_BATCH = 1  # pass it as ``backlog`` to ``create_server`` and similar functions
@@ -23,7 +23,7 @@ ACCEPT_RETRY_S = 1.0
 BACKLOG = 100  # asyncio's own default
 _IP_FREEBIND = 15  # ip(7); it also works for IPv6
 
-log = Log("accepting")
+log = Logger("accepting")
 
 
 def bind(endpoint: Endpoint, *, is_dual: bool = False) -> socket.socket:

@@ -8,7 +8,7 @@ from wgmap_cluster.runtime import watchdog
 
 def main() -> None:
     log.setup("child")
-    log.Log("child").debug("a detail")
-    log.Log("child").info("an event")
+    log.Logger("child").debug("a detail")
+    log.Logger("child").info("an event")
     watchdog.notify(watchdog.READY)
     signal.pause()

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 from wgmap.addresses import IPNetwork
-from wgmap.daemon.log import Log
+from wgmap.daemon.log import Logger
 from wgmap.net import conntrack, sysctl, tcp_sockets
 from wgmap.net.conntrack import Connection
 from wgmap.net.errors import NetworkError
@@ -22,7 +22,7 @@ MIDWAY = 122
 # The filter picks further connections up at their next segment.
 MAX_ACCEPTED = 4_096
 
-log = Log("agent")
+log = Logger("agent")
 
 
 def adopt(overlay: Collection[IPNetwork], pools: Collection[IPNetwork]) -> None:

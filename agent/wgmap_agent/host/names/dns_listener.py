@@ -27,7 +27,7 @@ from dns.message import Message
 
 from wgmap.addresses import Endpoint, IPAddress
 from wgmap.clock import now
-from wgmap.daemon.log import Log
+from wgmap.daemon.log import Logger
 from wgmap.daemon.stream_server import StreamServer
 from wgmap.limits.token_bucket import Rate, RateLimiter
 from wgmap.net import rawport, socket_filter, udp
@@ -65,7 +65,7 @@ _LITERAL_NAME = re.compile("[A-Za-z0-9_.=+-]+")  # names of interfaces that nft 
 Answer: TypeAlias = Callable[[Message], Awaitable[Message]]
 Restriction: TypeAlias = Callable[[socket.socket], None]
 
-log = Log("agent.names")
+log = Logger("agent.names")
 
 
 def host_addresses(config: AgentConfig) -> list[IPAddress]:

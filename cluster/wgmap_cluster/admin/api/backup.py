@@ -13,7 +13,7 @@ from typing_extensions import TypedDict
 
 from wgmap.addresses import prefix_to_bytes
 from wgmap.config import KeyField, Section
-from wgmap.daemon.log import Log
+from wgmap.daemon.log import Logger
 from wgmap.errors import ConfigError, UnavailableError
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin import backup, tokens
@@ -42,7 +42,7 @@ BARRIER_TIMEOUT_S = 2.0
 MAX_ATTEMPTS = 10  # for each command of a restore; an attempt takes up to 1.5 s
 RETRY_S = 0.2
 MAX_OPTIONS_BYTES = 1 << 20
-_LOG = Log("admin.backup")
+_LOG = Logger("admin.backup")
 # A peer as [TENANT/]NAME.
 PeerPath = Annotated[str, StringConstraints(pattern=f"^({NAME_PATTERN}/)?{NAME_PATTERN}$")]
 

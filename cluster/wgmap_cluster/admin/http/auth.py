@@ -14,7 +14,7 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from wgmap.clock import now
-from wgmap.daemon.log import Log
+from wgmap.daemon.log import Logger
 from wgmap.errors import ForbiddenError, UnavailableError
 from wgmap.limits.limit import Limit
 from wgmap.limits.sources import source_of
@@ -39,7 +39,7 @@ LOGGED_SOURCE_FAILURES = Rate(per_s=0.1, burst=10)  # lines in the journal, for 
 LOGGED_FAILURES = Rate(per_s=1.0, burst=100)  # for all sources together
 _IS_LAST = web.RequestKey("is_last", bool)  # on its connection
 _IS_WITHIN_FAILURES = web.RequestKey("is_within_failures", bool)
-_LOG = Log("admin")
+_LOG = Logger("admin")
 
 
 class Guard:

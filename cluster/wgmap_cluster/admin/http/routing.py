@@ -23,7 +23,7 @@ from pydantic import ValidationError
 from wgmap.cli.api_client import REPETITION
 from wgmap.clock import now
 from wgmap.config import describe_validation_error
-from wgmap.daemon.log import Log
+from wgmap.daemon.log import Logger
 from wgmap.errors import ConfigError, ForbiddenError, TooFastError, UnavailableError, WgmapError
 from wgmap.limits.token_bucket import RateLimiter
 from wgmap.net import unix
@@ -63,7 +63,7 @@ AUTHORIZE: web.RequestKey[Callable[[bool], Awaitable[None]]] = web.RequestKey("a
 SERVER = web.AppKey("server", str)  # the name of this server
 TIME = web.AppKey("time", ClusterTime)
 LOG_LIMIT = web.AppKey("log_limit", RateLimiter)  # of refusals by tenant, and failures by route
-_LOG = Log("admin")
+_LOG = Logger("admin")
 
 
 def make_handler(route: Route, barrier: ReadBarrier) -> Handler:

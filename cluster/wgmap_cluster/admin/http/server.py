@@ -15,7 +15,7 @@ from aiohttp.typedefs import Handler
 
 from wgmap.clock import now
 from wgmap.daemon import tcp_listener
-from wgmap.daemon.log import Log
+from wgmap.daemon.log import Logger
 from wgmap.errors import ConfigError
 from wgmap.limits.token_bucket import Rate, RateLimiter
 from wgmap.net import unix
@@ -39,7 +39,7 @@ MAX_HEADER_BYTES = len("Authorization: Bearer \r\n") + MAX_ID_TOKEN_BYTES  # of 
 LOGGED_LINES = Rate(per_s=0.1, burst=100)
 # Limits log lines, because any client can cause errors inside aiohttp.
 _HTTP_ERRORS = RateLimiter(Rate(per_s=0.1, burst=10))
-_LOG = Log("admin")
+_LOG = Logger("admin")
 
 
 def _is_server_fault(record: logging.LogRecord) -> bool:

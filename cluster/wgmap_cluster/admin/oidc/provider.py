@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 import aiohttp
 
 from wgmap.clock import now
-from wgmap.daemon.log import Log
+from wgmap.daemon.log import Logger
 from wgmap.errors import UnavailableError
 from wgmap.limits.token_bucket import Rate, RateLimiter
 from wgmap_cluster.admin.oidc import discovery, id_tokens
@@ -22,7 +22,7 @@ REFRESH_S = 300.0  # A key that the provider withdraws stays valid for this long
 MAX_KEY_AGE_S = 86_400.0  # Otherwise a thief of a key could keep it valid by blocking the provider.
 FETCHES = Rate(per_s=0.1, burst=2)
 FETCH_TIMEOUT_S = 4.0  # for both documents
-_LOG = Log("admin.oidc")
+_LOG = Logger("admin.oidc")
 
 
 class Provider:

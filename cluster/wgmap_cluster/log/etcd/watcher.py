@@ -16,7 +16,7 @@ from typing import Protocol
 from aetcd import rpc
 
 from wgmap.clock import now
-from wgmap.daemon.log import Log
+from wgmap.daemon.log import Logger
 from wgmap_cluster.log.applying import apply_command
 from wgmap_cluster.log.etcd import keys, snapshots
 from wgmap_cluster.log.etcd.client import RETRY_S, Client, EtcdError
@@ -29,7 +29,7 @@ MAX_LAG_S = 1.0  # of the watch, behind an entry that a read barrier has seen
 LOSS_RECHECK_S = 1.0
 SLICE_S = 0.01  # of work between two iterations of the event loop
 ENTRY_OVERHEAD_BYTES = 200  # the bytes that etcd stores for an entry beside its value
-_LOG = Log("etcd")
+_LOG = Logger("etcd")
 
 
 class StoppedError(Exception):

@@ -12,7 +12,7 @@ from dataclasses import replace
 
 import msgspec
 
-from wgmap.daemon.log import Log
+from wgmap.daemon.log import Logger
 from wgmap_cluster.log.interface import MemberStatus
 from wgmap_cluster.log.raft.library import RaftCore, now
 from wgmap_cluster.log.raft.messages import Note
@@ -20,7 +20,7 @@ from wgmap_cluster.log.raft.transport import Transport
 from wgmap_cluster.log.raft.wal import OWN_DISK, Entry
 from wgmap_cluster.log.voters import Member, RefusedError
 
-_LOG = Log("raft")
+_LOG = Logger("raft")
 
 # The first byte of a log entry is its kind.
 COMMAND_ENTRY = b"\x00"  # a command for the state machine

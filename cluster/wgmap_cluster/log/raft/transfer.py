@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from wgmap.daemon.log import Log
+from wgmap.daemon.log import Logger
 from wgmap_cluster.log.interface import Proposal
 from wgmap_cluster.log.raft.elections import Elections
 from wgmap_cluster.log.raft.library import RaftCore, now
@@ -11,7 +11,7 @@ from wgmap_cluster.log.raft.messages import TimeoutNow
 from wgmap_cluster.log.raft.proposals import Proposals
 from wgmap_cluster.log.voters import RefusedError
 
-_LOG = Log("raft")
+_LOG = Logger("raft")
 
 BRIDGE_TIMEOUT_S = 5.0  # A follower requests leadership after this long of futile pre-votes.
 _MAX_BRIDGE_TIMEOUT_S = 300.0

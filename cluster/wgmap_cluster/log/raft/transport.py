@@ -33,7 +33,7 @@ import msgspec
 
 from wgmap.addresses import Endpoint
 from wgmap.daemon import tcp_listener
-from wgmap.daemon.log import Log
+from wgmap.daemon.log import Logger
 from wgmap.net.socket_filter import bind_to_interface
 from wgmap_cluster.log.interface import Cause, LogError, Refusal, TemporaryError
 from wgmap_cluster.log.raft.library import now
@@ -41,7 +41,7 @@ from wgmap_cluster.log.raft.messages import MAX_FRAME_BYTES
 from wgmap_cluster.log.raft.settings import Settings
 from wgmap_cluster.log.voters import Member
 
-_LOG = Log("raft")
+_LOG = Logger("raft")
 
 _LENGTH = struct.Struct("<I")
 _TCP_INFO_RTT = struct.Struct("=68xI")  # tcpi_rtt, in microseconds (linux/tcp.h)

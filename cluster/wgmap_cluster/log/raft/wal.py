@@ -25,11 +25,11 @@ from typing import TypeAlias
 
 import msgpack
 
-from wgmap.daemon.log import Log
+from wgmap.daemon.log import Logger
 from wgmap_cluster.log.interface import LogError
 from wgmap_cluster.log.raft.disk import CorruptError, Disk, OutFile, sibling
 
-_LOG = Log("raft")
+_LOG = Logger("raft")
 
 Entry: TypeAlias = tuple[bytes, int, int]  # (command, index, term), as in the library
 

@@ -18,7 +18,7 @@ from prometheus_client.core import Metric
 from wgmap.clock import now
 from wgmap.config import Listen
 from wgmap.daemon import tcp_listener
-from wgmap.daemon.log import Log
+from wgmap.daemon.log import Logger
 from wgmap.daemon.metrics.families import render
 from wgmap.daemon.stream_server import StreamServer
 from wgmap.errors import ConfigError
@@ -34,7 +34,7 @@ CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 PLAIN = "text/plain; charset=utf-8"
 NOT_FOUND = b"see /metrics, /health/live, /health/ready\n"
 
-log = Log("metrics")
+log = Logger("metrics")
 
 
 class Health(NamedTuple):

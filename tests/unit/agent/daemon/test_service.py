@@ -24,7 +24,7 @@ from support.builders.host_files import write_files
 from support.core_control import EPOCH, IDENTITY
 from support.waiting import TIMEOUT_S, eventually
 from wgmap.clock import now, wall_time
-from wgmap.daemon.log import Log
+from wgmap.daemon.log import Logger
 from wgmap.daemon.stream_server import StreamServer
 from wgmap.errors import (
     ConfigError,
@@ -429,7 +429,7 @@ async def test_a_bug_in_a_callback_ends_the_agent_but_a_broken_connection_does_n
     event_loop = asyncio.get_running_loop()
     running = asyncio.create_task(waiting.run())
     await eventually(lambda: waiting.loop is not None and waiting.loop.is_applied)
-    server = StreamServer(AsyncMock(), 1, 1, Log("test"))
+    server = StreamServer(AsyncMock(), 1, 1, Logger("test"))
     await server.start(socket.create_server(("127.0.0.1", 0)))
     await server.close()
     event_loop.call_exception_handler({"message": "never retrieved", "exception": OSError()})

@@ -17,7 +17,7 @@ def test_one_event_is_one_line_of_key_and_value(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.delenv("JOURNAL_STREAM", raising=False)
     stream = io.StringIO()
     log.setup("wgmap-server", stream=stream)
-    log.Log("replica").info("register taken", peer="a1", detail="two\nlines here", ttl=3)
+    log.Logger("replica").info("register taken", peer="a1", detail="two\nlines here", ttl=3)
     (line,) = lines(stream)
     assert line.endswith('info replica: register taken peer=a1 detail="two\\nlines here" ttl=3')
     assert "wgmap-server[" in line
@@ -28,7 +28,7 @@ def test_a_log_file_is_truncated_at_its_size_limit(tmp_path: Path) -> None:
     with path.open("w") as file:
         log.setup("wgmap-agent", stream=file, max_bytes=1000)
         for number in range(100):
-            log.Log("agent").info("event", number=number)
+            log.Logger("agent").info("event", number=number)
             assert path.stat().st_size < 1200
     assert path.read_text().endswith("event number=99\n")
     assert "\0" not in path.read_text()
@@ -40,8 +40,8 @@ def test_under_journald_a_line_starts_with_its_priority_and_has_no_timestamp(
     monkeypatch.setenv("JOURNAL_STREAM", "8:123")
     stream = io.StringIO()
     log.setup("wgmap-server", stream=stream)
-    log.Log("raft").warning("leader lost")
-    log.Log("raft").error("disk full")
+    log.Logger("raft").warning("leader lost")
+    log.Logger("raft").error("disk full")
     assert lines(stream) == ["<4>raft: leader lost", "<3>raft: disk full"]
 
 
@@ -56,9 +56,9 @@ def test_private_keys_and_raw_bytes_are_not_logged() -> None:
 def test_debug_events_are_logged_only_when_verbose_and_long_values_are_truncated() -> None:
     stream = io.StringIO()
     log.setup("x", stream=stream)
-    log.Log("a").debug("hidden")
+    log.Logger("a").debug("hidden")
     log.setup("x", verbose=True, stream=stream)
-    log.Log("a").debug("shown", text="y" * 10_000)
+    log.Logger("a").debug("shown", text="y" * 10_000)
     (line,) = lines(stream)
     assert "shown" in line
     assert len(line) < 1000

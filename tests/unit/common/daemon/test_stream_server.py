@@ -9,7 +9,7 @@ import pytest
 
 from support.waiting import eventually
 from wgmap.daemon import stream_server
-from wgmap.daemon.log import Log
+from wgmap.daemon.log import Logger
 from wgmap.daemon.stream_server import StreamServer
 from wgmap.errors import ConflictError
 from wgmap.net import unix
@@ -31,7 +31,7 @@ async def test_a_response_larger_than_the_socket_buffer_is_delivered_without_an_
         served.append(asyncio.current_task())
         await answer(reader, writer)
 
-    server = StreamServer(noting, 1, 1024, Log("test"))
+    server = StreamServer(noting, 1, 1024, Logger("test"))
     await server.start(unix.listen(tmp_path / "socket"))
     with unix.connect(tmp_path / "socket", 30) as client, client.makefile("rb") as file:
         assert await asyncio.to_thread(file.read) == ANSWER
@@ -45,7 +45,7 @@ async def test_a_client_that_does_not_read_its_response_is_disconnected(
 ) -> None:
     monkeypatch.setattr(stream_server, "CLOSE_TIMEOUT_S", 0.1)
 
-    server = StreamServer(answer, 1, 1024, Log("test"))
+    server = StreamServer(answer, 1, 1024, Logger("test"))
     await server.start(unix.listen(tmp_path / "socket"))
     with socket.socket(socket.AF_UNIX) as client:
         client.connect(str(tmp_path / "socket"))
@@ -58,7 +58,7 @@ async def test_a_client_that_does_not_read_its_response_is_disconnected(
 async def test_closing_the_server_with_a_connected_client_logs_nothing(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    server = StreamServer(answer, 1, 1024, Log("test"))
+    server = StreamServer(answer, 1, 1024, Logger("test"))
     await server.start(unix.listen(tmp_path / "socket"))
     with unix.connect(tmp_path / "socket", 30) as client:
         await asyncio.to_thread(client.recv, 1)

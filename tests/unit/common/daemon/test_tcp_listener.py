@@ -31,7 +31,7 @@ async def main(path, how):
     if how == "plain":
         await asyncio.start_server(serve, sock=listener)
     else:
-        await StreamServer(serve, 50, 1 << 10, log.Log("test")).start(listener)
+        await StreamServer(serve, 50, 1 << 10, log.Logger("test")).start(listener)
     print("ready", flush=True)
     await asyncio.Event().wait()
 
