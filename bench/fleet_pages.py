@@ -17,7 +17,7 @@ from wgmap.clock import now
 from wgmap.errors import WgmapError
 from wgmap_cluster.admin.api.root import AdminApi
 from wgmap_cluster.admin.http.server import AdminServer
-from wgmap_cluster.admin.replica import Replica
+from wgmap_cluster.admin.replica import ReplicaClient
 from wgmap_cluster.config import ServerConfig, ServerSection
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.prefixes import host
@@ -79,7 +79,7 @@ async def _ask_all(directory: Path, sizes: tuple[int, ...], rounds: int) -> list
 
 def _make_api(directory: Path, size: int) -> AdminApi:
     """Return an API whose fleet has ``size`` peers, of which two thirds are online."""
-    replica = Replica(directory / "unused.sock")
+    replica = ReplicaClient(directory / "unused.sock")
     presence = (Presence(number, number % 3 > 0, 0) for number in range(1, size + 1))
     replica.machine.put(1, (*_rows(size), *presence), begins=True, ends=True)
     config = ServerConfig(server=ServerSection(name="ms1", state_dir=directory))

@@ -36,7 +36,7 @@ from wgmap_cluster import main as server_main
 from wgmap_cluster.admin import metrics as server_metrics
 from wgmap_cluster.admin.api.root import AdminApi
 from wgmap_cluster.admin.fleet import Fleet
-from wgmap_cluster.admin.replica import Replica
+from wgmap_cluster.admin.replica import ReplicaClient
 from wgmap_cluster.cli import main as cli_main
 from wgmap_cluster.config import ServerConfig, ServerSection
 from wgmap_cluster.state.machine import Machine
@@ -166,7 +166,7 @@ def metrics() -> str:
     """Describe the metrics of both daemons."""
     agent = agent_metrics.page(Status(registered=False, servers=(), peers=(), counters={}))
     gateway = agent_metrics.gateway_page(GatewayStatus("", "", 0, False, 0, 0, {}))
-    replica = Replica(Path())
+    replica = ReplicaClient(Path())
     fleet = Fleet(replica.machine)
     server = server_metrics.families(replica, {}, None, fleet, {})
     servers = (server_metrics.RESPONDER, server_metrics.REPLICA, server_metrics.RAFT)

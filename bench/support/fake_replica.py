@@ -21,14 +21,14 @@ from wgmap_cluster.stream.messages import (
     BarrierDone,
     Frame,
     Lease,
-    Link,
     Propose,
     ProposeResult,
+    StreamLink,
     ToFollower,
     ToReplica,
 )
 
-Responder: TypeAlias = Link[ToFollower, ToReplica]
+Responder: TypeAlias = StreamLink[ToFollower, ToReplica]
 ROWS_PER_FRAME = 500
 LEASE_S = 3600.0  # longer than any measurement
 
@@ -62,7 +62,7 @@ async def listening(state_dir: Path) -> AsyncIterator[asyncio.Queue[Responder]]:
     links: asyncio.Queue[Responder] = asyncio.Queue()
 
     def on_connection(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        links.put_nowait(Link(reader, writer, TO_REPLICA))
+        links.put_nowait(StreamLink(reader, writer, TO_REPLICA))
 
     listener = unix.listen(state_dir / SOCKET_NAME)
     server = await asyncio.start_unix_server(on_connection, sock=listener, limit=MAX_BUFFERED_BYTES)

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from support.lab import execute, program, running_lab
-from wgmap.protocol.trust import Reason
+from wgmap.protocol.trust import RejectionReason
 from wgmap_chaos.lab.waiting import until_true
 from wgmap_chaos.workloads import thief
 from wgmap_chaos.workloads.flow import Flow
@@ -42,4 +42,4 @@ async def test_a_compromised_server_fools_only_the_host_that_joined_without_a_si
         assert (len(reading.record.echoed), len(forging.record.echoed)) == (0, 0)
 
         trace = execute(program("wgmap-agent"), f"--socket={web.socket}", "trace", str(db.eids[0]))
-        assert Reason.UNSIGNED.explanation in trace.stdout, trace.stdout
+        assert RejectionReason.UNSIGNED.explanation in trace.stdout, trace.stdout

@@ -291,7 +291,10 @@ def test_a_signing_directory_renews_a_host(release: Path, state: State) -> None:
         assert signer.members(entries["access"]) == [entries["a2"]]
         device = entries["d1"].certificate
         assert device == signer.read(peer(state, "d1").spec.certificate)
-        assert (device.kind, device.serial) == (trust.Kind.DEVICE, entries["d1"].delivered)
+        assert (device.kind, device.serial) == (
+            trust.CertificateKind.DEVICE,
+            entries["d1"].delivered,
+        )
         assert "d1" in {claim.name for claim in signer.ledger.claims(device.prefixes[0])}
         renewed = signer.renew("a1", now=0)
     judge = store.load_trust(release / "agent", is_required=True)

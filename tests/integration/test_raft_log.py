@@ -22,7 +22,7 @@ from wgmap_cluster.log.interface import Cause, LogError, Outcome, Refusal
 from wgmap_cluster.log.raft.disk import Disk, OutFile
 from wgmap_cluster.log.raft.log import RaftLog
 from wgmap_cluster.log.raft.transport import REFUSAL_PREFIX, MeshTransport
-from wgmap_cluster.log.voters import Member, RefusedError
+from wgmap_cluster.log.voters import Member, VoterChangeError
 
 
 @pytest.fixture
@@ -156,7 +156,7 @@ async def test_leadership_is_transferred_to_the_requested_server(three: Cluster)
     name = next(name for name, log in three.logs.items() if log is not leader)
     assert await leader.hand_over(name) == name
     assert await leader.hand_over(name) == name  # it leads already
-    with pytest.raises(RefusedError, match="ms9 is not connected"):
+    with pytest.raises(VoterChangeError, match="ms9 is not connected"):
         await leader.hand_over("ms9", deadline_s=0.3)
 
 

@@ -18,18 +18,18 @@ from support.sim.agents.device import POOL, Device
 from support.sim.agents.lab import Lab
 from support.sim.agents.signing import FENCE
 from support.sim.agents.thief import Forgery, Thief, self_signed
-from wgmap.protocol.trust import Kind, Reason, UntrustedError
+from wgmap.protocol.trust import CertificateKind, RejectionReason, UntrustedError
 from wgmap_agent.host.names import certified
 from wgmap_cluster.state.commands import Command, DeletePeer, Done, NewPeer
 from wgmap_cluster.state.peer_spec import PeerSpec
 
 ATTACK_S = 8.0
 BOTH_WAYS = {"early", "tunnel"}
-REASONS: dict[Forgery, Reason] = {
-    lies.with_the_stolen_key: Reason.OTHER_KEY,
-    lies.without_a_proof: Reason.UNSIGNED,
-    lies.with_the_stolen_proof: Reason.UNCERTIFIED_PREFIX,
-    lies.under_another_signer: Reason.OTHER_SIGNER,
+REASONS: dict[Forgery, RejectionReason] = {
+    lies.with_the_stolen_key: RejectionReason.OTHER_KEY,
+    lies.without_a_proof: RejectionReason.UNSIGNED,
+    lies.with_the_stolen_proof: RejectionReason.UNCERTIFIED_PREFIX,
+    lies.under_another_signer: RejectionReason.OTHER_SIGNER,
 }
 
 
@@ -69,7 +69,7 @@ class Site(Lab):
             self.renew()
             self.run(3)
 
-    def has_rejected(self, reason: Reason) -> bool:
+    def has_rejected(self, reason: RejectionReason) -> bool:
         return self.alice.counter(f"record_rejected_{reason}") > 0
 
 
@@ -141,7 +141,7 @@ def test_an_attacker_can_enrol_a_host_with_a_victims_address_only_if_unsigned(si
     site.run(1)
     assert (ping in intruder.app.received) != site.is_signed
     assert (ping in site.alice.app.answered) != site.is_signed
-    assert site.has_rejected(Reason.UNSIGNED) == site.is_signed
+    assert site.has_rejected(RejectionReason.UNSIGNED) == site.is_signed
 
 
 def test_an_attacker_can_reassign_a_victims_address_only_in_an_unsigned_tenant(site: Site) -> None:
@@ -171,7 +171,7 @@ def test_a_victims_name_given_to_another_host_fails_verification_in_a_signed_ten
         assert trust is not None
         with pytest.raises(UntrustedError) as raised:
             certified.check(trust, response.question[0].name, [record], response)
-        assert raised.value.reason is not Reason.UNSIGNED
+        assert raised.value.reason is not RejectionReason.UNSIGNED
 
 
 @pytest.mark.parametrize("origin", ["the victim", "the thief", "a stolen phone"])
@@ -184,7 +184,7 @@ def test_an_attacker_can_add_a_device_with_a_victims_address_only_if_unsigned(
     address = prefix(str(victim.eid))
     certificates = {
         "the victim": site.spec(victim.name).certificate,
-        "the thief": self_signed(Kind.DEVICE, bytes(phone.key), address),
+        "the thief": self_signed(CertificateKind.DEVICE, bytes(phone.key), address),
         "a stolen phone": site.spec(stolen.name).certificate,
     }
     spec = structs.replace(
@@ -218,7 +218,7 @@ def test_a_deleted_hosts_certificate_is_rejected_after_the_second_renewal(
     is_ended = site.is_signed and renewals == 2
     assert thief.forged == (set() if is_ended else BOTH_WAYS)
     assert thief.read == (set() if is_ended else {site.mallory.eid})
-    assert site.has_rejected(Reason.OLD) == is_ended
+    assert site.has_rejected(RejectionReason.OLD) == is_ended
 
 
 def test_renewals_close_the_tunnels_whose_deletion_the_servers_conceal(site: Site) -> None:

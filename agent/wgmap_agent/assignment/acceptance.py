@@ -22,7 +22,7 @@ from wgmap import __version__
 from wgmap.addresses import IPNetwork, prefix_from_bytes, prefix_to_bytes
 from wgmap.errors import ConfigError
 from wgmap.internet import subtract
-from wgmap.protocol.assignments import MAX_REFUSAL, Answer, Assignment, Report
+from wgmap.protocol.assignments import MAX_REFUSAL, Assignment, Report, ReportAnswer
 from wgmap.protocol.trust import Certificate
 from wgmap_agent.assignment import certified, overlaps
 from wgmap_agent.config import AgentConfig, Files
@@ -46,10 +46,10 @@ class NewestAnswer:
     """Keeps the newest assignment, because a server may answer from a slightly older state."""
 
     def __init__(self) -> None:
-        self.answer: Answer | None = None
+        self.answer: ReportAnswer | None = None
         self._received_at = -inf
 
-    def accept(self, now: float, answer: Answer) -> bool:
+    def accept(self, now: float, answer: ReportAnswer) -> bool:
         """Keep a server's assignment unless it is older than the last; return whether it was kept.
 
         The answers of a restored cluster have another cluster ID, and count as newer.

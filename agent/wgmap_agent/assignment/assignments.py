@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from wgmap.addresses import IPNetwork
 from wgmap.errors import ConfigError
-from wgmap.protocol.assignments import Answer, Assignment
+from wgmap.protocol.assignments import Assignment, ReportAnswer
 from wgmap.protocol.trust import Certificate, Credentials, Trust
 from wgmap_agent.assignment import acceptance, certified, membership
 from wgmap_agent.config import AgentConfig, Files
@@ -94,7 +94,7 @@ class Assignments:
     def on_answer(
         self,
         now: float,
-        answer: Answer,
+        answer: ReportAnswer,
         agent: Agent,
         local: Collection[IPNetwork],
         *,

@@ -11,7 +11,7 @@ from typing import NamedTuple, Self
 from wgmap.addresses import IPNetwork, prefix_from_bytes
 from wgmap.config import check
 from wgmap.protocol.trust import Certificate
-from wgmap_agent.config import AgentConfig, Files, Identity, NamesSection
+from wgmap_agent.config import AgentConfig, Files, IdentityFile, NamesSection
 from wgmap_agent.core.prefixes import is_covered, overlaps
 
 DEFAULT_DOMAIN = NamesSection().domain
@@ -27,7 +27,7 @@ class Claims(NamedTuple):
     control_prefix: IPNetwork
 
     @classmethod
-    def of(cls, source: Identity | AgentConfig) -> Self:
+    def of(cls, source: IdentityFile | AgentConfig) -> Self:
         """Return the settings in an identity, or in a whole configuration."""
         agent = source.agent
         domain = source.names.domain if source.names else ""
@@ -60,7 +60,7 @@ def refusal(certificate: Certificate, claims: Claims) -> str:
 
 def stored_refusal(certificate: Certificate, files: Files) -> str:
     """Return why the certificate rejects a host's stored settings, or "". Raises ConfigError."""
-    return refusal(certificate, Claims.of(check(files.identity, Identity, "the identity")))
+    return refusal(certificate, Claims.of(check(files.identity, IdentityFile, "the identity")))
 
 
 def conform(certificate: Certificate, files: Files) -> Files:

@@ -14,13 +14,13 @@ from wgmap_agent.core.problems import Problems
 from wgmap_agent.core.schedule import MAX_DOUBLINGS, BoundedDict, Timers
 from wgmap_agent.core.types import (
     SET_KINDS,
-    Entry,
     Interface,
     InterfaceEntry,
     Kind,
     PeerEntry,
     State,
     StateChange,
+    StateKey,
 )
 
 RETRY_S = 0.2  # before a failed change is tried again
@@ -63,11 +63,11 @@ class Reconciler:
         self._actual = State()  # The value None means that the entry is absent.
         # The number of an entry's repairs in a row, and the time of the last. Failures count apart,
         # or a single one after a fight would get the longest backoff.
-        self._repairs = BoundedDict[tuple[Entry, bool], tuple[int, float]](MAX_REPAIRED_ENTRIES)
+        self._repairs = BoundedDict[tuple[StateKey, bool], tuple[int, float]](MAX_REPAIRED_ENTRIES)
         # The entries to compare next; None means all. A set's order would differ between runs.
-        self._dirty: dict[Entry, None] | None = None
+        self._dirty: dict[StateKey, None] | None = None
         self._changed_at = 0.0
-        self._desired_peers: set[Entry] = set()
+        self._desired_peers: set[StateKey] = set()
         # The peers of each interface in its last dump. A peer is None if its entry has changed
         # since.
         self._dumped = defaultdict[Interface, dict[PublicKey, PeerState | None]](dict)
@@ -125,7 +125,7 @@ class Reconciler:
     # Outputs
 
     def changes(
-        self, now: float, desired: abc.Mapping[Entry, object], touched: Iterable[Entry]
+        self, now: float, desired: abc.Mapping[StateKey, object], touched: Iterable[StateKey]
     ) -> list[StateChange]:
         """Return the changes that are due, in the order in which they must be applied.
 
@@ -144,7 +144,7 @@ class Reconciler:
             self._changed_at = now
         return sorted(changes, key=_apply_order)
 
-    def change(self, entry: Entry, new: object) -> list[StateChange]:
+    def change(self, entry: StateKey, new: object) -> list[StateChange]:
         """Return the change that sets one item of kernel state, such as a route, to a value.
 
         There is none if the item has that value already, or waits for a retry (backoff).
@@ -157,13 +157,13 @@ class Reconciler:
         self._record(entry, new)
         return [StateChange(*entry, old, new)]
 
-    def has(self, entry: Entry, value: object) -> bool:
+    def has(self, entry: StateKey, value: object) -> bool:
         """Return whether a kernel entry has this value, once the changes so far are applied."""
         return self._actual.get(entry) == value
 
     # Repairs
 
-    def _follow_peer(self, entry: Entry, *, is_desired: bool) -> None:
+    def _follow_peer(self, entry: StateKey, *, is_desired: bool) -> None:
         """Track whether a WireGuard peer is wanted; cancel its retry delay when it no longer is.
 
         The removal of a revoked peer must not wait for the backoff of an earlier failure.
@@ -174,17 +174,17 @@ class Reconciler:
             self._desired_peers.remove(entry)
             self._timers.cancel(self._mark_dirty, entry)
 
-    def _record(self, entry: Entry, value: object) -> None:
+    def _record(self, entry: StateKey, value: object) -> None:
         self._actual[entry] = value
         if entry[0] is Kind.PEER:
             interface, key = entry[1]
             self._dumped[interface][key] = None
 
-    def _observe(self, now: float, entry: Entry, value: object) -> None:
+    def _observe(self, now: float, entry: StateKey, value: object) -> None:
         if self._actual.get(entry) != value:
             self._repair(now, entry, value)
 
-    def _repair(self, now: float, entry: Entry, value: object, error: str = "") -> None:
+    def _repair(self, now: float, entry: StateKey, value: object, error: str = "") -> None:
         """Schedule the repair of kernel state with an unexpected value; report it if it recurs."""
         self._record(entry, value)
         has_failed = bool(error)
@@ -205,7 +205,7 @@ class Reconciler:
         else:
             self._mark_dirty(now, entry)
 
-    def _mark_dirty(self, _now: float, entry: Entry) -> None:
+    def _mark_dirty(self, _now: float, entry: StateKey) -> None:
         if self._dirty is not None:
             self._dirty[entry] = None
 
@@ -216,7 +216,7 @@ def _apply_order(change: StateChange) -> int:
     return -rank if change.new is None else rank
 
 
-def _describe(entry: Entry) -> str:
+def _describe(entry: StateKey) -> str:
     kind, name = entry
     parts = name if isinstance(name, tuple) else (name,)
     return DESCRIPTIONS[kind].format(*parts)
@@ -224,7 +224,7 @@ def _describe(entry: Entry) -> str:
 
 def _entries(
     interface: Interface, dump: InterfaceState, peers: Iterable[PeerState]
-) -> Iterator[tuple[Entry, object]]:
+) -> Iterator[tuple[StateKey, object]]:
     """Yield the state entries of a WireGuard interface (absent without a key) and its peers."""
     key = dump.public_key
     settings = InterfaceEntry(key, dump.listen_port, dump.fwmark) if key else None

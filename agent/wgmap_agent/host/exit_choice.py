@@ -19,7 +19,7 @@ from wgmap_agent.core.types import ExitChoice, ExitState, ExitStatus
 from wgmap_agent.host import desired
 from wgmap_agent.host.firewall import exit_guard
 from wgmap_agent.host.kernel import open_kernel
-from wgmap_agent.host.loop import End, Loop
+from wgmap_agent.host.loop import EndReason, Loop
 from wgmap_agent.host.store import EXIT_NODE, Store
 
 POLL_S = 0.05  # while a command waits for its effect
@@ -127,7 +127,7 @@ class ExitChooser:
             with suppress(UnavailableError):  # between two loops
                 loop = self._running()
                 if loop.agent.identity.exit_node != choice:
-                    loop.end(End.RELOADED)
+                    loop.end(EndReason.RELOADED)
                 elif loop.is_applied:
                     return
             await asyncio.sleep(POLL_S)

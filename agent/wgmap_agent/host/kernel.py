@@ -21,7 +21,7 @@ from wgmap.addresses import IPNetwork
 from wgmap.net import netlink, sysctl
 from wgmap.net.errors import NetworkError
 from wgmap.net.iproute import ChangeListener, Network, route_protocol
-from wgmap.net.routes import PROTOCOL, Action, Redirect, Route, Rule
+from wgmap.net.routes import PROTOCOL, Redirect, Route, Rule, RuleAction
 from wgmap_agent.core.types import Interface, Kind, RouteEntry, State, StateChange
 from wgmap_agent.host.firewall import chains
 from wgmap_agent.host.firewall.table import Table
@@ -128,7 +128,9 @@ class Kernel:
         # The blackhole rules belong to a map server on the same host.
         rules = await self.network.rules()
         return [
-            rule for rule in rules if rule.protocol == PROTOCOL and rule.action != Action.BLACKHOLE
+            rule
+            for rule in rules
+            if rule.protocol == PROTOCOL and rule.action != RuleAction.BLACKHOLE
         ]
 
     # Events
@@ -231,7 +233,7 @@ def order_changes(changes: list[StateChange]) -> list[StateChange]:
 
     def rule_rank(change: StateChange) -> tuple[bool, int]:
         rule: Rule = change.name
-        return rule.action != Action.NOP, rule.priority  # A GOTO needs its target.
+        return rule.action != RuleAction.NOP, rule.priority  # A GOTO needs its target.
 
     def is_late(change: StateChange) -> bool:
         if change.new is not None:

@@ -20,7 +20,7 @@ from wgmap_agent.assignment import membership, overlaps
 from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.agent import Agent
 from wgmap_agent.core.problems import Note, Problems
-from wgmap_agent.core.types import SET_KINDS, Entry, Kind, Saved, State, StateChange
+from wgmap_agent.core.types import SET_KINDS, Kind, Saved, State, StateChange, StateKey
 from wgmap_agent.host import desired, forwarding, routing
 from wgmap_agent.host.firewall.enforcement import Enforcement
 from wgmap_agent.host.kernel import KINDS, Changed, Kernel, order_changes
@@ -101,8 +101,8 @@ class KernelSync:
         self._is_base_for_holder = False  # The base state has the prefixes of the host's group.
         self._work_due = asyncio.Event()  # wakes ``run``
         self._lock = asyncio.Lock()
-        self._changes: dict[Entry, StateChange] = {}  # in order; the newest of each entry
-        self._tunnel_routes: dict[Entry, StateChange] = {}  # likewise
+        self._changes: dict[StateKey, StateChange] = {}  # in order; the newest of each entry
+        self._tunnel_routes: dict[StateKey, StateChange] = {}  # likewise
         self._changed = Changed.NOTHING  # by other programs, since the last scan
         self._last_scan_at = 0.0
         self._next_full_read_at = now() + FULL_READ_INTERVAL_S
@@ -192,7 +192,7 @@ class KernelSync:
         if self._tunnel_routes:
             self._work_due.set()
 
-    async def _apply_oldest(self, queue: dict[Entry, StateChange]) -> None:
+    async def _apply_oldest(self, queue: dict[StateKey, StateChange]) -> None:
         change = queue.pop(next(iter(queue)))
         with self._path.report_failure(change):
             await self._kernel.apply(change)

@@ -17,7 +17,7 @@ from functools import partial
 from wgmap.addresses import IPAddress, IPNetwork, host_prefix
 from wgmap.internet import subtract
 from wgmap.net.iproute import Network
-from wgmap.net.routes import LOCAL_TABLE, MAIN_TABLE, PROTOCOL, Action, Rule
+from wgmap.net.routes import LOCAL_TABLE, MAIN_TABLE, PROTOCOL, Rule, RuleAction
 from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.prefixes import is_within
 from wgmap_agent.host import marks
@@ -47,7 +47,9 @@ def server_interfaces(host_rules: Iterable[Rule]) -> set[str]:
     return {
         rule.input_interface
         for rule in host_rules
-        if rule.protocol == PROTOCOL and rule.action == Action.BLACKHOLE and rule.input_interface
+        if rule.protocol == PROTOCOL
+        and rule.action == RuleAction.BLACKHOLE
+        and rule.input_interface
     }
 
 
@@ -73,7 +75,7 @@ def policy_rules(
             yield rule(priority=first, destination=relay, table=table)
         for network in _of_family((*behind, *border.offered), family):
             yield rule(priority=first, destination=network, table=MAIN_TABLE, suppress_prefixlen=0)
-        skip = partial(rule, priority=first + 1, action=Action.GOTO, goto=first + 3)
+        skip = partial(rule, priority=first + 1, action=RuleAction.GOTO, goto=first + 3)
         yield skip(fwmark=config.underlay.fwmark, fwmask=marks.mask(config.underlay.fwmark))
         # A strict reverse path filter looks up the route to a tunnel packet's source without a
         # mark.
@@ -87,7 +89,7 @@ def policy_rules(
                 if address in network and not is_within(address, border.addresses):
                     yield skip(source=host_prefix(address), destination=network)
         yield rule(priority=first + 2, table=table)
-        yield rule(priority=first + 3, action=Action.NOP)
+        yield rule(priority=first + 3, action=RuleAction.NOP)
 
 
 def exit_rules(
@@ -103,7 +105,7 @@ def exit_rules(
                 yield rule(
                     priority=first, destination=part, table=MAIN_TABLE, suppress_prefixlen=wider
                 )
-        skip = partial(rule, priority=first + 1, action=Action.GOTO, goto=first + 3)
+        skip = partial(rule, priority=first + 1, action=RuleAction.GOTO, goto=first + 3)
         for prefix in _of_family(LINK_SCOPE, family):
             yield skip(destination=prefix)
         if family == 4:  # DHCPv6 stays on the link.

@@ -23,7 +23,7 @@ CONTROL_PORT = 51823
 HARDWARE_ADDRESS = "02:77:67:6d:61:70"
 
 
-class Link(NamedTuple):
+class VethLink(NamedTuple):
     """The veth link between the machine and one tenant's namespace: its name and addresses."""
 
     name: str  # of the machine's end
@@ -51,9 +51,9 @@ class Link(NamedTuple):
         ]
 
 
-def link_of(slot: int) -> Link:
+def link_of(slot: int) -> VethLink:
     """Return the name and addresses of the veth link to a slot's namespace."""
-    return Link(f"{LINK_PREFIX}{slot}", _ADDRESSES[2 * slot], _ADDRESSES[2 * slot + 1])
+    return VethLink(f"{LINK_PREFIX}{slot}", _ADDRESSES[2 * slot], _ADDRESSES[2 * slot + 1])
 
 
 def _end_commands(interface: str, own: IPv4Address, other: IPv4Address) -> list[str]:

@@ -13,7 +13,7 @@ from wgmap.protocol.shared_gateways import ListedTenant, derive_certified_keys, 
 from wgmap.protocol.trust import Credentials, Trust, UntrustedError
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_agent.assignment import certified
-from wgmap_agent.config import PRIVATE_RANGES, AgentConfig, Identity
+from wgmap_agent.config import PRIVATE_RANGES, AgentConfig, IdentityFile
 from wgmap_agent.config import Files as AgentFiles
 from wgmap_agent.core.prefixes import is_covered
 from wgmap_agent.gateway import dnsmasq
@@ -50,7 +50,7 @@ def make_files(
     try:
         (member,) = (member for member in tenant.members if member.seat == seat)
         # The servers choose no other settings.
-        identity = parse(member.identity.encode(), Identity, _SOURCE)
+        identity = parse(member.identity.encode(), IdentityFile, _SOURCE)
         keys = derive_keys(key, PublicKey.parse(tenant.salt))
         if tenant.signer:
             salt = PublicKey(tenant.signer_salt)
@@ -83,7 +83,7 @@ def make_files(
     return files
 
 
-def _settings(identity: Identity, domain: str, *, is_signed: bool) -> dict[str, Any]:
+def _settings(identity: IdentityFile, domain: str, *, is_signed: bool) -> dict[str, Any]:
     """Return the configuration of a tenant's agent.
 
     It allows public prefixes in the overlay, since the namespace has no other traffic to hijack.

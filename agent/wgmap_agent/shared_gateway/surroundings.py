@@ -12,7 +12,7 @@ from wgmap.errors import ConfigError, UnavailableError
 from wgmap.net.resolver import name_servers
 from wgmap.net.udp import source_towards
 from wgmap.protocol.shared_gateways import FIRST_PORT, TenantList
-from wgmap_agent.config import Identity
+from wgmap_agent.config import IdentityFile
 from wgmap_agent.shared_gateway.config import TenantsConfig
 from wgmap_agent.shared_gateway.machine_rules import Machine, Shares
 
@@ -50,7 +50,7 @@ def _servers(listed: TenantList) -> list[HostPort]:
     """
     for member in (member for tenant in listed.tenants for member in tenant.members):
         with suppress(ConfigError):
-            identity = parse(member.identity.encode(), Identity, "identity")
+            identity = parse(member.identity.encode(), IdentityFile, "identity")
             return [endpoint for server in identity.server for endpoint in server.info().endpoints]
     return []
 

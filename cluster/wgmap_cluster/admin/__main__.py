@@ -21,7 +21,7 @@ from wgmap_cluster.admin.audit_journal import AuditJournal
 from wgmap_cluster.admin.daily_backups import DailyBackups
 from wgmap_cluster.admin.http.server import AdminServer
 from wgmap_cluster.admin.ports import Port
-from wgmap_cluster.admin.replica import Replica
+from wgmap_cluster.admin.replica import ReplicaClient
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.runtime import capabilities, watchdog
 from wgmap_cluster.stream.messages import SOCKET_NAME
@@ -55,7 +55,7 @@ async def _run(config: ServerConfig) -> None:
     assert task is not None, "runs in a task"
     with on_shutdown_signal(task.cancel):
         async with asyncio.TaskGroup() as tasks:
-            replica = Replica(config.server.state_dir / SOCKET_NAME)
+            replica = ReplicaClient(config.server.state_dir / SOCKET_NAME)
             tasks.create_task(replica.run())
             tasks.create_task(watchdog.heartbeat())
             tasks.create_task(collector.collect(full_every=FULL_GC_EVERY))

@@ -122,7 +122,7 @@ def _sortable_number(digits: re.Match[str]) -> str:
 
 
 @dataclass(slots=True, eq=False)
-class Entry:
+class FleetEntry:
     """A peer in the index's sorted lists. It is replaced if its sort key changes, else updated."""
 
     order: str
@@ -159,7 +159,7 @@ class Fleet:
     ) -> None:
         """Create an empty index of the peers in ``machine``.
 
-        ``measure`` charges a ``with`` block's CPU time to a tenant (``Meter.measure``).
+        ``measure`` charges a ``with`` block's CPU time to a tenant (``CpuMeter.measure``).
         """
         self._measure = measure
         self._machine = machine
@@ -167,8 +167,8 @@ class Fleet:
         self._index = 0  # of the last command whose peers were marked
         self._overlay: tuple[bytes, ...] = ()
         self._dirty: dict[int, dict[int, None]] = {}  # by tenant: the peers to index again
-        self._entries: dict[int, Entry] = {}  # by peer number
-        self._lists: dict[_ListKey, list[Entry]] = {}  # None of them is empty.
+        self._entries: dict[int, FleetEntry] = {}  # by peer number
+        self._lists: dict[_ListKey, list[FleetEntry]] = {}  # None of them is empty.
         self._pools: dict[int, Pool] = {}  # by tenant
         self._pool_used = Counter[_PoolKey]()
 
@@ -271,7 +271,7 @@ class Fleet:
             del self._entries[number]
         if peer is None:
             return
-        entry = self._entries.setdefault(number, Entry(order, peer))
+        entry = self._entries.setdefault(number, FleetEntry(order, peer))
         entry.peer = peer
         entry.text = search_text(peer.name, *peer.spec.tags, peer.spec.description)
         self._reindex(entry, tuple(self._facets(peer)), *self._count_used(peer))
@@ -326,7 +326,7 @@ class Fleet:
         return (peer.tenant, group.number if group else 0), used
 
     def _reindex(
-        self, entry: Entry, facets: tuple[str, ...], pool: _PoolKey, pool_used: int
+        self, entry: FleetEntry, facets: tuple[str, ...], pool: _PoolKey, pool_used: int
     ) -> None:
         """Move a peer to the index's lists for these keys (facets), and update its pool's usage."""
         tenant = entry.peer.tenant
@@ -371,7 +371,7 @@ class Fleet:
         """Return the first few peers under an index key (facet), as they were last indexed."""
         return [entry.peer for entry in self._lists.get((facet, tenant), [])[:limit]]
 
-    async def select(self, facets: Collection[str], tenant: int | None) -> list[Entry]:
+    async def select(self, facets: Collection[str], tenant: int | None) -> list[FleetEntry]:
         """Return the sorted entries of the peers that are under all these index keys (facets).
 
         The list may be the index's own, which changes at the next ``await``.
@@ -384,7 +384,7 @@ class Fleet:
 
     def select_among(
         self, numbers: Iterable[int], facets: Collection[str], tenant: int | None
-    ) -> list[Entry]:
+    ) -> list[FleetEntry]:
         """Return the sorted entries of the given peers that are under all the index keys (facets).
 
         Unknown peers are skipped.
@@ -417,19 +417,21 @@ class Fleet:
         return sorted(low, key=attrgetter("free", "tenant"))
 
 
-def entries_after(entries: list[Entry], order: str) -> Iterator[Entry]:
+def entries_after(entries: list[FleetEntry], order: str) -> Iterator[FleetEntry]:
     """Iterate over a sorted list of peers, from the first after a key of ``natural_order``."""
     start = bisect_right(entries, order, key=_BY_ORDER)
     return map(entries.__getitem__, range(start, len(entries)))
 
 
-async def narrow(entries: list[Entry], keep: Callable[[list[Entry]], list[Entry]]) -> list[Entry]:
+async def narrow(
+    entries: list[FleetEntry], keep: Callable[[list[FleetEntry]], list[FleetEntry]]
+) -> list[FleetEntry]:
     """Filter a sorted list in batches, between which other requests are served.
 
     The result may have peers that were deleted or moved meanwhile. ``keep`` gets a whole batch,
     because a call for each entry would double the time.
     """
-    kept: list[Entry] = []
+    kept: list[FleetEntry] = []
     start = 0
     while batch := entries[start : start + ENTRIES_PER_BATCH]:
         kept += keep(batch)
@@ -438,5 +440,5 @@ async def narrow(entries: list[Entry], keep: Callable[[list[Entry]], list[Entry]
     return kept
 
 
-def _with_facet(facet: str, entries: list[Entry]) -> list[Entry]:
+def _with_facet(facet: str, entries: list[FleetEntry]) -> list[FleetEntry]:
     return [entry for entry in entries if facet in entry.facets]

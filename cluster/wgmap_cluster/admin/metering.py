@@ -34,7 +34,7 @@ _RUN: ContextVar[Callable[[Awaitable[None]], Awaitable[None]]] = ContextVar(
 )
 
 
-class Meter:
+class CpuMeter:
     """The tenants' CPU quotas, and the fair queue for their time slices."""
 
     def __init__(self) -> None:

@@ -17,7 +17,7 @@ from wgmap_cluster.admin.api.root import AdminApi
 from wgmap_cluster.admin.fleet import DEVICES, HOSTS, HOSTS_OFFLINE, HOSTS_ONLINE, UNHELD, Fleet
 from wgmap_cluster.admin.gateway_health import GatewayHealth
 from wgmap_cluster.admin.ports import Port
-from wgmap_cluster.admin.replica import Replica
+from wgmap_cluster.admin.replica import ReplicaClient
 from wgmap_cluster.config import ControlSection
 from wgmap_cluster.state.state import State
 from wgmap_cluster.stream.messages import sum_counters
@@ -199,7 +199,11 @@ ETCD = (
 
 
 async def serve(
-    listen: Listen, port: Port | None, replica: Replica, api: AdminApi, control: ControlSection
+    listen: Listen,
+    port: Port | None,
+    replica: ReplicaClient,
+    api: AdminApi,
+    control: ControlSection,
 ) -> None:
     """Serve metrics and readiness until cancelled; raises ConfigError, ConflictError.
 
@@ -222,7 +226,7 @@ async def serve(
         await server.stop()
 
 
-def ready(replica: Replica) -> Health:
+def ready(replica: ReplicaClient) -> Health:
     """Check whether this server answers authoritatively and would accept a registration."""
     last_status = replica.last_status
     return Health(
@@ -236,7 +240,7 @@ def ready(replica: Replica) -> Health:
 
 
 def families(
-    replica: Replica,
+    replica: ReplicaClient,
     relay: Mapping[str, int],
     relay_limit: int | None,
     fleet: Fleet,

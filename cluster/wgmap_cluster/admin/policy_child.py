@@ -15,8 +15,8 @@ import msgspec
 
 from wgmap.errors import ConfigError, UnavailableError, describe_os_error
 from wgmap_cluster.admin import policy_jobs
-from wgmap_cluster.admin.metering import Meter
-from wgmap_cluster.admin.policy_jobs import Allowance, Answer, Job
+from wgmap_cluster.admin.metering import CpuMeter
+from wgmap_cluster.admin.policy_jobs import Allowance, Job, JobResult
 
 # On a busy machine, a tenant's child gives way to the admin process and the operators' child.
 TENANT_ALLOWANCE = Allowance(cpu_time_s=3.0, memory_bytes=128 << 20, nice=5)
@@ -27,7 +27,7 @@ Result = TypeVar("Result")
 class PolicyChildren:
     """Starts the child processes from a fair queue, and charges their CPU time to the tenants."""
 
-    def __init__(self, meter: Meter) -> None:
+    def __init__(self, meter: CpuMeter) -> None:
         self._meter = meter
         self._queues = defaultdict[int | None, asyncio.Lock](asyncio.Lock)
         self._fair_queue = asyncio.Lock()
@@ -43,7 +43,7 @@ class PolicyChildren:
             raise ConfigError(answer.error)
         return msgspec.msgpack.decode(answer.result, type=result_type)
 
-    async def _run_queued(self, tenant: int | None, job: Job) -> Answer:
+    async def _run_queued(self, tenant: int | None, job: Job) -> JobResult:
         async with self._queues[tenant]:
             if tenant is None:
                 return await run_child(job, OPERATOR_ALLOWANCE)
@@ -58,7 +58,7 @@ class PolicyChildren:
             return answer
 
 
-async def run_child(job: Job, allowance: Allowance) -> Answer:
+async def run_child(job: Job, allowance: Allowance) -> JobResult:
     """Run one job in a new process. Raises ConfigError at a limit, and UnavailableError."""
     command = sys.executable, "-P", "-m", policy_jobs.__name__
     try:
@@ -80,4 +80,4 @@ async def run_child(job: Job, allowance: Allowance) -> Answer:
     if child.returncode:
         detail = f"the policy's process ended with {child.returncode}; see this server's journal"
         raise UnavailableError(f"not done: {detail}")
-    return msgspec.msgpack.decode(output, type=Answer)
+    return msgspec.msgpack.decode(output, type=JobResult)

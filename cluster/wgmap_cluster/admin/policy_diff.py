@@ -8,7 +8,7 @@ from wgmap.errors import TooFastError
 from wgmap_cluster.admin import metering
 from wgmap_cluster.admin.policy_jobs import Compare, Compared, LossView, Subject
 from wgmap_cluster.admin.responders import Responders
-from wgmap_cluster.policy.ends import End
+from wgmap_cluster.policy.ends import PeerEnd
 from wgmap_cluster.policy.groups import judged_spec, judged_tags, represented_group
 from wgmap_cluster.policy.rules import RuleSet
 from wgmap_cluster.state.rows import Peer
@@ -171,7 +171,7 @@ class Losses:
             after = page.after
 
     def _subject(self, peer: Peer) -> Subject:
-        return Subject.of(End(peer.name, judged_spec(self._state, peer)))
+        return Subject.of(PeerEnd(peer.name, judged_spec(self._state, peer)))
 
     async def _compare_batch(self) -> None:
         async with self._comparing:

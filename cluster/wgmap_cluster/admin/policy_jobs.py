@@ -1,6 +1,6 @@
 """The policy jobs (parse, explain, compare), and the child process that runs them.
 
-The child reads a job from stdin, sets its own CPU and memory limits, and writes an ``Answer``. A
+The child reads a job from stdin, sets its own CPU and memory limits, and writes a ``JobResult``. A
 policy is passed as the bytes of ``Document.encode``. Every job loads this module's imports again,
 so they are few.
 """
@@ -22,7 +22,7 @@ from wgmap.internet import DEFAULT_ROUTES
 from wgmap.protocol.grants import Service
 from wgmap_cluster.policy import file
 from wgmap_cluster.policy.access import Access, Flow, Party
-from wgmap_cluster.policy.ends import End
+from wgmap_cluster.policy.ends import PeerEnd
 from wgmap_cluster.policy.explain import Explanation, explain
 from wgmap_cluster.policy.rules import OWN, Document
 from wgmap_cluster.state.peer_spec import PeerSpec
@@ -39,7 +39,7 @@ class Allowance(NamedTuple):
     nice: int = 0  # added to that of the admin process
 
 
-class Answer(Struct):
+class JobResult(Struct):
     """The encoded result of a job, or the text of its ConfigError."""
 
     result: bytes = b""
@@ -50,7 +50,7 @@ class Answer(Struct):
 class Subject(NamedTuple):
     """A connection's source or destination, with only the peer's settings that ACL rules test.
 
-    It replaces an ``End``, so that no secret reaches the child process.
+    It replaces a ``PeerEnd``, so that no secret reaches the child process.
     """
 
     name: str
@@ -60,14 +60,14 @@ class Subject(NamedTuple):
     address: bytes
 
     @classmethod
-    def of(cls, end: End) -> Self:
+    def of(cls, end: PeerEnd) -> Self:
         """Reduce a connection's source or destination to the settings that ACL rules test."""
         return cls(end.name, end.spec.prefixes, end.spec.tags, end.spec.is_exit, end.address)
 
-    def end(self) -> End:
-        """Convert this back to an ``End``: a connection's source or destination for the ACL."""
+    def end(self) -> PeerEnd:
+        """Convert this back to a ``PeerEnd``: a connection's source or destination for the ACL."""
         spec = PeerSpec(self.prefixes, tags=self.tags, is_exit=self.is_exit)
-        return End(self.name, spec, self.address)
+        return PeerEnd(self.name, spec, self.address)
 
 
 class LossView(TypedDict):
@@ -181,12 +181,12 @@ def _is_kept(flow: Flow, kept: tuple[Flow, ...]) -> bool:
     return False
 
 
-def answer(job: Job) -> Answer:
+def answer(job: Job) -> JobResult:
     """Run a job in this process."""
     try:
-        return Answer(result=msgspec.msgpack.encode(job.run()))
+        return JobResult(result=msgspec.msgpack.encode(job.run()))
     except ConfigError as error:
-        return Answer(error=str(error))
+        return JobResult(error=str(error))
 
 
 def main() -> None:

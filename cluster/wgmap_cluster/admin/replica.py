@@ -12,7 +12,7 @@ from wgmap.daemon.log import Logger
 from wgmap.errors import UnavailableError
 from wgmap_cluster.admin.health import disk_problem
 from wgmap_cluster.log.interface import LogError, LogStatus, Proposal
-from wgmap_cluster.log.voters import Member, RefusedError
+from wgmap_cluster.log.voters import Member, VoterChangeError
 from wgmap_cluster.runtime.state_dir import free_bytes
 from wgmap_cluster.state.commands import Done, Refused
 from wgmap_cluster.state.machine import Copy
@@ -23,9 +23,9 @@ from wgmap_cluster.stream.messages import (
     CountersView,
     Frame,
     Lease,
-    Link,
     ReplicaStatus,
     Returned,
+    StreamLink,
     ToFollower,
     ToReplica,
     connect,
@@ -38,7 +38,7 @@ LOST = "this server's replica did not confirm {}: check on another server"
 _LOG = Logger("admin")
 
 
-class Replica:
+class ReplicaClient:
     """The admin process's client of the replica: a copy of the state, and calls to the log.
 
     It implements ``OperatorsLog`` and ``OperatorsVoters``. While the replica restarts, the copy
@@ -50,7 +50,7 @@ class Replica:
         self.machine = Copy()
         self.has_state = asyncio.Event()  # set when the whole state has been received
         self._path = path
-        self._link: Link[ToReplica, ToFollower] | None = None
+        self._link: StreamLink[ToReplica, ToFollower] | None = None
         self.last_status: ReplicaStatus | None = None  # None while the replica is starting
         self._counters = no_counters()
         self.relay_counters: dict[str, int] = {}
@@ -180,7 +180,7 @@ class Replica:
         finally:
             del self._calls[number]
         if returned.refused is not None:
-            raise (LogError if returned.ends else RefusedError)(returned.refused)
+            raise (LogError if returned.ends else VoterChangeError)(returned.refused)
         return msgspec.convert(returned.value, CALLS[method][1])
 
     async def _wait_for_answer(

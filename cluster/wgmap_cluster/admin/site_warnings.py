@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import Iterator
 
 from wgmap.clock import now
-from wgmap_cluster.admin.fleet import Entry, Fleet, narrow
+from wgmap_cluster.admin.fleet import Fleet, FleetEntry, narrow
 from wgmap_cluster.peer_config.agent_config import is_outdated
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.prefixes import text
@@ -59,7 +59,7 @@ async def of_hosts(machine: Machine, fleet: Fleet, device: Peer) -> list[str]:
     if not sites_of(machine.state, device):
         return []
 
-    def refuses(entry: Entry) -> bool:
+    def refuses(entry: FleetEntry) -> bool:
         host = machine.state.peers.get(entry.peer.number)
         if host is None or host.tenant != device.tenant or host.spec.group == device.spec.group:
             return False

@@ -23,7 +23,6 @@ from wgmap.addresses import host_prefix, relay_prefix, relay_range
 from wgmap.daemon.log import Logger
 from wgmap.errors import WgmapError
 from wgmap.limits.sources import CUSTOMER_PREFIX, SITE_PREFIX
-from wgmap.limits.token_bucket import Rate
 from wgmap.lisp.messages import LISP_PORT
 from wgmap.net.nftables.inner_interface import InnerInterface
 from wgmap.net.nftables.meters import Meters, PacketRate, addresses
@@ -129,7 +128,7 @@ def _throttle_chain() -> str:
     meters = Meters(MAX_SENDERS)
 
     def drop_excess(name: str, key: str, per_s: int) -> str:
-        return f"{meters.over_rate(name, key, Rate(per_s, per_s // 4))} drop"
+        return f"{meters.over_rate(name, key, PacketRate(per_s, per_s // 4))} drop"
 
     rates = {
         f"meta mark & {_GATEWAY_BIT | _INVITATION_BIT} == 0": THROTTLED_TENANT_RATE,

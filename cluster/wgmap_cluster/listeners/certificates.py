@@ -18,7 +18,7 @@ UNUSABLE = 0  # in place of the expiry of a certificate that cannot be loaded wi
 WARNING_S = 14 * 86400  # before the expiry
 
 
-class Certificate:
+class TlsCertificate:
     """A TLS context that is reloaded when its certificate file changes."""
 
     def __init__(self, path: Path, load: Callable[[], ssl.SSLContext]) -> None:

@@ -10,7 +10,7 @@ from typing import Protocol
 from wgmap_cluster.log.interface import Proposal
 
 
-class RefusedError(Exception):
+class VoterChangeError(Exception):
     """A membership change or leadership transfer is not possible now. The message says why."""
 
 
@@ -38,7 +38,7 @@ class OperatorsVoters(Protocol):
         """Transfer leadership to ``target``, or to any suitable server; return the new leader.
 
         Works on any server, and does nothing if ``target`` is the leader already. Raises
-        RefusedError if leadership has not moved in time.
+        VoterChangeError if leadership has not moved in time.
         """
         ...
 

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from wgmap.protocol.grants import MAX_GRANTS, Service
 from wgmap_cluster.policy.access import Access, Flow, flows_of
-from wgmap_cluster.policy.ends import End
+from wgmap_cluster.policy.ends import PeerEnd
 from wgmap_cluster.policy.rules import OWN, Rule, Selector
 from wgmap_cluster.state import prefixes
 from wgmap_cluster.state.peer_spec import PeerSpec
@@ -32,7 +32,9 @@ class Explanation(NamedTuple):
     is_for_network: bool = False
 
 
-def explain(access: Access, source: End, destination: End, service: Service | None) -> Explanation:
+def explain(
+    access: Access, source: PeerEnd, destination: PeerEnd, service: Service | None
+) -> Explanation:
     """Explain why a connection to a service (any, if None) is allowed or denied."""
     parties = access.party(source.spec), access.party(destination.spec)
     ends = list(product(source.parts(), destination.parts()))
@@ -63,7 +65,9 @@ def explain(access: Access, source: End, destination: End, service: Service | No
     return Explanation([], heapq.nsmallest(MAX_RULES, others, key=lambda near: len(near.lacks)))
 
 
-def _lacks(rule: Rule, source: End, destination: End, service: Service | None) -> Iterator[str]:
+def _lacks(
+    rule: Rule, source: PeerEnd, destination: PeerEnd, service: Service | None
+) -> Iterator[str]:
     for selectors, end in ((rule.sources, source), (rule.destinations, destination)):
         yield from min((list(_mismatches(selector, end)) for selector in selectors), key=len)
     for key in rule.same:
@@ -74,7 +78,7 @@ def _lacks(rule: Rule, source: End, destination: End, service: Service | None) -
         yield f"{service} is not among its ports ({' '.join(map(str, rule.services)):.200})"
 
 
-def _mismatches(selector: Selector, end: End) -> Iterator[str]:
+def _mismatches(selector: Selector, end: PeerEnd) -> Iterator[str]:
     for tag in selector.tags:
         if tag not in end.spec.tags:
             yield f"{end.name} lacks the tag {tag}"

@@ -65,7 +65,7 @@ class Batch(Struct, frozen=True, array_like=True):
         return msgspec.msgpack.decode(request.removeprefix(BATCH_REQUEST), type=cls)
 
 
-class Verdict(Struct, frozen=True, array_like=True):
+class ForwardedOutcome(Struct, frozen=True, array_like=True):
     """The outcome (``Proposal``) of one forwarded command, in the form that a reply carries."""
 
     outcome: Outcome
@@ -75,7 +75,7 @@ class Verdict(Struct, frozen=True, array_like=True):
     position: int | None = None
 
     @classmethod
-    def of(cls, proposal: Proposal, max_text_bytes: int) -> "Verdict":
+    def of(cls, proposal: Proposal, max_text_bytes: int) -> "ForwardedOutcome":
         """Convert a forwarded command's outcome to its form in the reply, with its text cut."""
         match proposal.result:
             case Done(count):
@@ -103,11 +103,15 @@ class Reply(Struct, frozen=True, array_like=True):
     """The outcomes of forwarded commands, valid once their sender has applied log ``index``."""
 
     index: int
-    verdicts: list[Verdict | None]  # None: The command was not decided, and may be sent again.
+    verdicts: list[
+        ForwardedOutcome | None
+    ]  # None: The command was not decided, and may be sent again.
 
     @classmethod
     def of(cls, index: int, proposals: Sequence[Proposal | None]) -> "Reply":
         """Return the reply with the outcome of each command."""
         max_text_bytes = _TEXT_BYTES // max(1, len(proposals))
-        verdicts = [Verdict.of(each, max_text_bytes) if each else None for each in proposals]
+        verdicts = [
+            ForwardedOutcome.of(each, max_text_bytes) if each else None for each in proposals
+        ]
         return cls(index, verdicts)

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from wgmap.addresses import Endpoint
 from wgmap_cluster.log.interface import Outcome, ReplicatedLog
-from wgmap_cluster.log.voters import Member, RefusedError, Voters, voter_names
+from wgmap_cluster.log.voters import Member, VoterChangeError, Voters, voter_names
 from wgmap_cluster.membership import membership_file
 from wgmap_cluster.membership.membership_file import SavedMembership
 from wgmap_cluster.state.commands import Command, RemoveServer
@@ -78,7 +78,7 @@ class MemberKeeper:
         elif not server.retiring:
             await voters.add_member(member_of(server, self._raft_port), ATTEMPT_TIMEOUT_S)
         elif server.name == self._proposer.name:
-            with suppress(RefusedError):
+            with suppress(VoterChangeError):
                 await voters.hand_over()
         else:
             removal = await voters.remove_member(server.name, ATTEMPT_TIMEOUT_S)

@@ -11,7 +11,7 @@ from contextlib import suppress
 
 from wgmap.daemon.log import Logger
 from wgmap_cluster.log.interface import LogStatus
-from wgmap_cluster.log.voters import OperatorsVoters, RefusedError, voter_names
+from wgmap_cluster.log.voters import OperatorsVoters, VoterChangeError, voter_names
 from wgmap_cluster.stream.notes import ServerNote, connected_notes
 
 CHECK_INTERVAL_S = 3.0  # Two checks must agree, so the leader has this long for its own handshake.
@@ -39,7 +39,7 @@ async def bridge(
         target = _follower_with_newcomers(status()) if is_in_the_way else None
         if target is not None and target == previous:
             _LOG.warning(f"handing over to {target}, which reaches a joining server")
-            with suppress(RefusedError):
+            with suppress(VoterChangeError):
                 await voters.hand_over(target)
         previous = target
 

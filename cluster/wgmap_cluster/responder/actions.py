@@ -10,7 +10,7 @@ PROPOSAL_TIMEOUT_S = 2.0  # The replica's own timeout is shorter, unless disks a
 UNAWAITED = 0  # the number of a proposal whose result is ignored
 
 
-class RefusedError(Exception):
+class RejectedError(Exception):
     """Raised to drop a datagram, which is counted as ``rejected.<reason>``."""
 
     def __init__(self, reason: str, detail: str = "") -> None:

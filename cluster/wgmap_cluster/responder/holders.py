@@ -22,7 +22,7 @@ from wgmap.protocol.holding import (
     decode_heartbeat,
     encode,
 )
-from wgmap_cluster.responder.actions import UNAWAITED, Action, RefusedError, Send
+from wgmap_cluster.responder.actions import UNAWAITED, Action, RejectedError, Send
 from wgmap_cluster.responder.log_gate import LogGate
 from wgmap_cluster.responder.stream_consumer import Effects, StreamConsumer
 from wgmap_cluster.responder.tables import format_control_address
@@ -59,15 +59,15 @@ class Holders:
     def serve(self, member: Peer, data: bytes, now: float) -> Iterator[Action]:
         """Answer a group member's heartbeat, and propose it as the holder if it may claim that.
 
-        Raises RefusedError.
+        Raises RejectedError.
         """
         try:
             heartbeat = decode_heartbeat(data)
         except ValueError as error:
-            raise RefusedError("malformed") from error
+            raise RejectedError("malformed") from error
         group = self._consumer.tables.group_of(member)
         if group is None:
-            raise RefusedError("not_owner", f"{member.name} is no member of a group")
+            raise RejectedError("not_owner", f"{member.name} is no member of a group")
         watch = self._watch(group, now)
         was_free = watch.holder_ready_at == -inf
         self._record(watch, member, now, is_ready=heartbeat.is_ready)

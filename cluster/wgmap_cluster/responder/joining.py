@@ -14,10 +14,10 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from wgmap.protocol.joining import Answer, Request, ServerRequest, Status, decode, encode
+from wgmap.protocol.joining import JoinAnswer, Request, ServerRequest, Status, decode, encode
 from wgmap_cluster.membership.membership_file import SavedMembership
 from wgmap_cluster.peer_config import agent_config
-from wgmap_cluster.responder.actions import PROPOSAL_TIMEOUT_S, Action, RefusedError, Send
+from wgmap_cluster.responder.actions import PROPOSAL_TIMEOUT_S, Action, RejectedError, Send
 from wgmap_cluster.responder.limits import MAX_JOIN_BYTES
 from wgmap_cluster.responder.log_gate import LogGate
 from wgmap_cluster.responder.shares import TenantScheduler, TenantTime
@@ -62,17 +62,17 @@ class Joining:
         self._last_number = 0  # It counts down, because registrations use the positive numbers.
 
     def serve(self, invitation: str, data: bytes, source: Source, now: float) -> Iterator[Action]:
-        """Answer a join request, or propose it. Raises RefusedError."""
+        """Answer a join request, or propose it. Raises RejectedError."""
         self._counters["join.received"] += 1
         if len(data) > MAX_JOIN_BYTES:
-            raise RefusedError("malformed")
+            raise RejectedError("malformed")
         try:
             command = self._decode(invitation, data)
         except ValueError as error:
-            raise RefusedError("malformed") from error
+            raise RejectedError("malformed") from error
         tenant = self._consumer.tables.invitations[invitation].tenant
         if tenant in self._searches:
-            raise RefusedError("join_limited")
+            raise RejectedError("join_limited")
         search = searches.complete(self._consumer.tables, command)
         yield from self._advance(tenant, search, source, now)
 
@@ -83,7 +83,7 @@ class Joining:
         try:
             with self._time.time_slice(tenant, now):
                 return list(self._advance(tenant, *self._searches.pop(tenant), now))
-        except RefusedError as refused:
+        except RejectedError as refused:
             self._counters[f"rejected.{refused.reason}"] += 1
             return []
 
@@ -112,7 +112,7 @@ class Joining:
     ) -> Iterator[Propose]:
         invitation = command.invitation
         if not self._consumer.is_attached:
-            raise RefusedError("join_no_replica")
+            raise RejectedError("join_no_replica")
         self._pending = {
             number: pending
             for number, pending in self._pending.items()
@@ -130,7 +130,7 @@ class Joining:
         tenant_joins = sum(pending.tenant == tenant for pending in self._pending.values())
         is_full = not has_capacity(MAX_IN_FLIGHT, len(self._pending), tenant_joins)
         if is_full or invitation_joins >= MAX_IN_FLIGHT_PER_INVITATION:
-            raise RefusedError("join_overload")
+            raise RejectedError("join_overload")
         if not self._gate.admits(command, tenant, invitation, now):
             return
         self._last_number -= 1
@@ -160,9 +160,9 @@ class Joining:
         answer = self._answer_from_tables(pending.command)
         if answer is None and result.refused:  # The tables do not show every reason.
             answer = _refusal(Refused(result.refused, result.detail))
-        yield Send(pending.source, encode(answer or Answer(Status.UNAVAILABLE)))
+        yield Send(pending.source, encode(answer or JoinAnswer(Status.UNAVAILABLE)))
 
-    def _answer_from_tables(self, command: Join | JoinServer) -> Answer | None:
+    def _answer_from_tables(self, command: Join | JoinServer) -> JoinAnswer | None:
         """Answer a join from the tables, or return None if it needs a commit to the log."""
         state = self._consumer.tables
         try:
@@ -171,15 +171,15 @@ class Joining:
         except commands.RefusedError as error:
             return _refusal(error.refused)
         if isinstance(command, JoinServer):
-            return Answer(Status.JOINED, SavedMembership.of(state, state.index).encode())
+            return JoinAnswer(Status.JOINED, SavedMembership.of(state, state.index).encode())
         peer = state.peers[state.keys[command.control_key]]
-        return Answer(Status.JOINED, agent_config.render_identity(peer, state))
+        return JoinAnswer(Status.JOINED, agent_config.render_identity(peer, state))
 
 
-def _refusal(refused: Refused) -> Answer:
+def _refusal(refused: Refused) -> JoinAnswer:
     if refused.reason in {Reason.RACED, Reason.RESTORING}:
-        return Answer(Status.UNAVAILABLE)  # The host retries.
-    return Answer(Status.REFUSED, str(refused))
+        return JoinAnswer(Status.UNAVAILABLE)  # The host retries.
+    return JoinAnswer(Status.REFUSED, str(refused))
 
 
 def sanitize_host_name(host_name: str) -> str:

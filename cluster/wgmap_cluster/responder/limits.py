@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from wgmap.addresses import IPAddress
 from wgmap.limits.token_bucket import Rate, RateLimiter, Unlimited
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster.responder.actions import RefusedError
+from wgmap_cluster.responder.actions import RejectedError
 from wgmap_cluster.responder.shares import TenantTime
 from wgmap_cluster.runtime.rate_limit import TENANT_SHARE, CpuBudget, cpu_rate
 from wgmap_cluster.state.rows import Peer
@@ -112,18 +112,18 @@ class Budget:
     def policy_time(self, peer: Peer, now: float) -> Iterator[None]:
         """Charge a peer the CPU time of a policy evaluation, to protect its tenant's other peers.
 
-        Raises RefusedError while the peer is over its budget and its tenant is low on CPU time.
+        Raises RejectedError while the peer is over its budget and its tenant is low on CPU time.
         """
         is_in_debt = self._peer_time.debt_s(peer.number, now)
         if is_in_debt and self.request_time.is_low(peer.tenant, now):
-            raise RefusedError("policy_limited")
+            raise RejectedError("policy_limited")
         with self._peer_time.measure(peer.number, now, PREPAID_S):
             yield
 
     def check_time_slice(self) -> None:
-        """Raise RefusedError if a tenant's request has used up its time slice."""
+        """Raise RejectedError if a tenant's request has used up its time slice."""
         if self.request_time.is_slice_over:
-            raise RefusedError("policy_limited")
+            raise RejectedError("policy_limited")
 
 
 def _make_account(rate: Rate | None) -> RateLimiter:

@@ -11,9 +11,9 @@ from contextlib import suppress
 from itertools import islice
 from math import inf
 
-from wgmap.protocol.assignments import Answer, Notice, decode_report, encode
+from wgmap.protocol.assignments import Notice, ReportAnswer, decode_report, encode
 from wgmap_cluster.peer_config.agent_config import assignment, is_outdated
-from wgmap_cluster.responder.actions import UNAWAITED, Action, RefusedError, Send
+from wgmap_cluster.responder.actions import UNAWAITED, Action, RejectedError, Send
 from wgmap_cluster.responder.limits import MAX_REPORT_BYTES
 from wgmap_cluster.responder.log_gate import LogGate
 from wgmap_cluster.responder.stream_consumer import StreamConsumer
@@ -41,18 +41,18 @@ class Reports:
     def serve(self, peer: Peer, data: bytes, source: Source, now: float) -> Iterator[Action]:
         """Answer an agent's status report with its assignment, even if it is suspended.
 
-        A changed report is queued for the log. Raises RefusedError.
+        A changed report is queued for the log. Raises RejectedError.
         """
         if len(data) > MAX_REPORT_BYTES or not peer.control_key:
-            raise RefusedError("malformed")
+            raise RejectedError("malformed")
         try:
             report = decode_report(data)
         except ValueError as error:
-            raise RefusedError("malformed") from error
+            raise RejectedError("malformed") from error
         if not all(map(is_prefix, report.routes)):
-            raise RefusedError("malformed")
+            raise RejectedError("malformed")
         if not self._consumer.is_authoritative(now):
-            raise RefusedError("report_no_lease", peer.name)
+            raise RejectedError("report_no_lease", peer.name)
         tables = self._consumer.tables
         assigned = assignment(peer, tables)
         row = HostReport(
@@ -65,7 +65,7 @@ class Reports:
         if is_current and not is_recorded and fits and self._passes_gate(peer, row, now):
             self._waiting_by_tenant[peer.tenant] += peer.control_address not in self._waiting
             self._waiting[peer.control_address] = row
-        answer = Answer(report.nonce, tables.cluster.id, tables.index, assigned, is_recorded)
+        answer = ReportAnswer(report.nonce, tables.cluster.id, tables.index, assigned, is_recorded)
         yield Send(source, encode(answer))
 
     def _passes_gate(self, peer: Peer, report: HostReport, now: float) -> bool:

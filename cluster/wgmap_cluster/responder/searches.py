@@ -7,7 +7,7 @@ from wgmap.limits.limit import Limit
 from wgmap.limits.sources import source_of
 from wgmap.limits.token_bucket import Rate
 from wgmap.protocol import search
-from wgmap.protocol.cluster_key import ClusterKey, Link
+from wgmap.protocol.cluster_key import ClusterKey, KeyLink
 from wgmap_cluster.membership.endpoints import invited_server
 from wgmap_cluster.responder.stream_consumer import StreamConsumer
 from wgmap_cluster.state.cluster_keys import usable_key
@@ -46,7 +46,7 @@ class Searches:
         tables = self._consumer.tables
         # Key links are valid whatever this server has missed, and expose a former server's forgery.
         if rows := tables.cluster_keys_after(query.key.number, search.MAX_LINKS_PER_PAGE):
-            links = (Link(ClusterKey(row.number, row.public), row.signature) for row in rows)
+            links = (KeyLink(ClusterKey(row.number, row.public), row.signature) for row in rows)
             return search.answer_with_links(query, links)
         key = usable_key(tables)
         # Without a lease, this server may have been removed without learning of it.

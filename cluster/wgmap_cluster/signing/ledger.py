@@ -54,7 +54,7 @@ class Settings(Struct, frozen=True):
     instance_id: int = 0  # Unlike the name, it never passes to another tenant.
 
 
-class Entry(Struct, frozen=True):
+class LedgerEntry(Struct, frozen=True):
     """A peer's record in the ledger: the operator's settings for it, and its newest certificate."""
 
     certificate: Certificate
@@ -167,28 +167,28 @@ class Ledger:
         """Record the host part of a pool's last assigned address, where the next search starts."""
         self._set_variable(f"pool {group}", number)
 
-    def find(self, name: str) -> Entry | None:
+    def find(self, name: str) -> LedgerEntry | None:
         """Return the peer with a name, or with that former name while a rename is pending."""
         found = self._entries("name = ?", name) or self._entries("former_name = ?", name)
         return next(iter(found), None)
 
-    def entry(self, number: int) -> Entry | None:
+    def entry(self, number: int) -> LedgerEntry | None:
         """Return the ledger's record of the peer with this number."""
         return next(iter(self._entries("number = ?", number)), None)
 
-    def entries(self) -> list[Entry]:
+    def entries(self) -> list[LedgerEntry]:
         """Return all peers."""
         return self._entries("TRUE")
 
-    def in_group(self, group: int) -> list[Entry]:
+    def in_group(self, group: int) -> list[LedgerEntry]:
         """Return the members and the devices of a group."""
         return self._entries("in_group = ?", group)
 
-    def gateways(self) -> list[Entry]:
+    def gateways(self) -> list[LedgerEntry]:
         """Return the groups that have a gateway key."""
         return self._entries("is_gateway = 1")
 
-    def put(self, entry: Entry) -> None:
+    def put(self, entry: LedgerEntry) -> None:
         """Store a peer in place of any with its number or name, and record its certificate."""
         serial = entry.certificate.serial
         keys = entry.number, entry.name, entry.former_name or None, entry.group, entry.is_gateway
@@ -237,10 +237,10 @@ class Ledger:
         rows += self.database.execute(f"{_CLAIMS} BETWEEN ? AND ?", inside)
         return [Claim(*row) for row in rows]
 
-    def _entries(self, condition: str, *values: object) -> list[Entry]:
+    def _entries(self, condition: str, *values: object) -> list[LedgerEntry]:
         query = f"SELECT entry FROM peers WHERE {condition}"  # noqa: S608  # a literal of this class
         rows = self.database.execute(query, values)
-        return [msgspec.msgpack.decode(data, type=Entry) for (data,) in rows]
+        return [msgspec.msgpack.decode(data, type=LedgerEntry) for (data,) in rows]
 
     def _value(self, query: str, *values: object) -> Any:
         rows = self.database.execute(query, values).fetchall()

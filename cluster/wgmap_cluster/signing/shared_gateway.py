@@ -7,7 +7,7 @@ Their keys derive from the gateway's public key, which the operator enters, as i
 from wgmap.errors import ConfigError
 from wgmap.protocol import trust
 from wgmap.protocol.shared_gateways import SIGNED_GROUP, derive_certified_keys
-from wgmap.protocol.trust import Kind
+from wgmap.protocol.trust import CertificateKind
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_cluster.signing.signer import Change, Signed, Signer
 from wgmap_cluster.state.placements import MIN_POOL_SIZE, member_addresses
@@ -31,11 +31,11 @@ def sign_managed_peers(
         raise ConfigError("gateway_key: no private key has this public key") from error
     with signer.ledger.transaction():
         group = Change(prefixes=pools, holder=bytes(keys.gateway.public))
-        signed = [signer.add(Kind.GROUP, SIGNED_GROUP, group, now)]
+        signed = [signer.add(CertificateKind.GROUP, SIGNED_GROUP, group, now)]
         for seat, secret in keys.holders.items():
             holder = trust.public_key(secret.reveal())
             member = Change(
                 prefixes=member_addresses(pools, seat), group=SIGNED_GROUP, holder=holder
             )
-            signed.append(signer.add(Kind.HOST, f"{SIGNED_GROUP}-{seat}", member, now))
+            signed.append(signer.add(CertificateKind.HOST, f"{SIGNED_GROUP}-{seat}", member, now))
     return signed

@@ -33,11 +33,11 @@ CLONED = "cloned"  # the action recorded when an agent reports that two hosts ha
 # (300 s), and recorded again.
 CLONE_SHOWN_S = 900.0
 # The action, the subject and the detail, and the tenant unless the whole cluster is concerned.
-Entry: TypeAlias = tuple[str, str, str] | tuple[str, str, str, int | None]
+AuditEntry: TypeAlias = tuple[str, str, str] | tuple[str, str, str, int | None]
 
 
 def record(
-    state: State, origin: Origin, *entries: Entry, cluster: Cluster | None = None
+    state: State, origin: Origin, *entries: AuditEntry, cluster: Cluster | None = None
 ) -> Iterator[Row]:
     """Yield the rows that add entries to the audit trail, and evict its oldest rows if necessary.
 
@@ -63,7 +63,7 @@ def record(
     yield replace(cluster, last_audit=last + len(added))
 
 
-def _rows(state: State, clock: float, origin: Origin, entry: Entry) -> Iterator[Audit]:
+def _rows(state: State, clock: float, origin: Origin, entry: AuditEntry) -> Iterator[Audit]:
     """Yield an audit entry's rows. A long detail is split: truncation could hide a change."""
     row = Audit(0, clock, origin.wall, origin.server, origin.operator, *entry)
     row = replace(row, address=origin.address, author=origin.author)

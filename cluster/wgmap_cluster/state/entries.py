@@ -17,7 +17,7 @@ from wgmap_cluster.state.rows import Long, Row
 _DECODER = msgspec.msgpack.Decoder(tuple[Long, str, list[list[Row]]])
 
 
-class Entry(NamedTuple):
+class DecodedEntry(NamedTuple):
     """A decoded log entry. Its rows are in the order in which they must be written."""
 
     version: int
@@ -32,9 +32,9 @@ def encode(version: int, base: int, decider: str, packed_rows: Iterable[bytes]) 
     return bytes((version,)) + msgspec.msgpack.encode((base, decider, by_command))
 
 
-def decode(data: bytes) -> Entry:
+def decode(data: bytes) -> DecodedEntry:
     """Decode an entry; raises ValueError if it is malformed, or NewerVersionError."""
     if data:
         require_readable(data[0], "rows")
     base, decider, by_command = _DECODER.decode(memoryview(data)[1:])
-    return Entry(data[0], base, decider, tuple(chain.from_iterable(by_command)))
+    return DecodedEntry(data[0], base, decider, tuple(chain.from_iterable(by_command)))

@@ -3,7 +3,7 @@
 import secrets
 from collections.abc import Iterable
 
-from wgmap.protocol.cluster_key import KEY_BYTES, ClusterKey, Link
+from wgmap.protocol.cluster_key import KEY_BYTES, ClusterKey, KeyLink
 from wgmap_cluster.state.cluster_keys import due_number, server_keys
 from wgmap_cluster.state.commands import RotateKey
 from wgmap_cluster.state.state import State
@@ -26,7 +26,7 @@ def due_rotation(state: State, others: Iterable[str]) -> RotateKey | None:
     return RotateKey(
         number=number,
         public=key.public,
-        signature=Link.make(last.secret, key).signature if last else b"",
+        signature=KeyLink.make(last.secret, key).signature if last else b"",
         secret=secret,
         predecessor=last.public if last else b"",
         servers=server_keys(state),

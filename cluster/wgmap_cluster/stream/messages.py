@@ -259,7 +259,7 @@ Sent = TypeVar("Sent", ToReplica, ToFollower)
 Received = TypeVar("Received", ToReplica, ToFollower)
 
 
-class Link(Generic[Sent, Received]):
+class StreamLink(Generic[Sent, Received]):
     """One end of a Unix socket to or from the replica. It batches messages in a bounded buffer."""
 
     def __init__(
@@ -335,14 +335,14 @@ class Link(Generic[Sent, Received]):
             await self._writer.wait_closed()
 
 
-async def connect(path: Path) -> Link[ToReplica, ToFollower]:
+async def connect(path: Path) -> StreamLink[ToReplica, ToFollower]:
     """Connect to the replica's socket, retrying with exponential backoff until it succeeds."""
     pause = MIN_RECONNECT_S
     while True:
         try:
             with unix.short_path(path) as name:
                 reader, writer = await asyncio.open_unix_connection(name, limit=MAX_BUFFERED_BYTES)
-            return Link(reader, writer, TO_FOLLOWER)
+            return StreamLink(reader, writer, TO_FOLLOWER)
         except OSError:  # A missing socket, a refusal and a full backlog are all temporary.
             await asyncio.sleep(pause)
             pause = min(2 * pause, MAX_RECONNECT_S)

@@ -37,9 +37,9 @@ from wgmap.net.nftables.text_rules import Rules
 from wgmap.net.resolver import Resolved, resolve
 from wgmap.net.udp import open_socket, source_towards
 from wgmap.protocol.joining import (
-    Answer,
     Invitation,
     InvitationError,
+    JoinAnswer,
     Request,
     ServerRequest,
     Status,
@@ -91,7 +91,7 @@ async def ask(
     interface: str,
     join_request: Request | ServerRequest,
     port: int | None = None,
-) -> Answer:
+) -> JoinAnswer:
     """Send a join request to the map servers, and return their acceptance or refusal.
 
     ``interface`` is the name of the temporary WireGuard interface. ``port`` replaces the port of
@@ -232,7 +232,7 @@ def _choose_endpoint(endpoints: list[Endpoint], attempt: int) -> Endpoint:
 
 async def _exchange(
     udp: socket.socket, invitation: Invitation, request: bytes, deadline: float
-) -> Answer | None:
+) -> JoinAnswer | None:
     """Send the join request to one server after another, until one accepts or refuses it.
 
     Returns the last answer, or None if no server has answered.
@@ -248,7 +248,7 @@ async def _exchange(
                 await loop.sock_sendto(
                     udp, request, (str(invitation.control_address(server)), LISP_PORT)
                 )
-                answer = decode(await _receive(udp, reassembly), Answer)
+                answer = decode(await _receive(udp, reassembly), JoinAnswer)
         if answer is not None and answer.status is not Status.UNAVAILABLE:
             break
     return answer

@@ -35,13 +35,13 @@ from wgmap.net.routes import (
     MAIN_TABLE,
     PROTOCOL,
     SCOPE_UNIVERSE,
-    Action,
     Address,
     IPInterface,
     Link,
     Redirect,
     Route,
     Rule,
+    RuleAction,
 )
 from wgmap.net.udp import FAMILIES
 
@@ -275,11 +275,11 @@ class Network:
         that no longer exist are removed here.
         """
         for rule in await self.rules():
-            is_ours = rule.protocol == PROTOCOL and rule.action == Action.BLACKHOLE
+            is_ours = rule.protocol == PROTOCOL and rule.action == RuleAction.BLACKHOLE
             if is_ours and not self._exists(rule.input_interface or ""):
                 await self.delete_rule(rule)
         # Local addresses stay reachable, because the rule that looks them up has priority 0.
-        blackhole = partial(Rule, priority=RULE_PRIORITY, action=Action.BLACKHOLE)
+        blackhole = partial(Rule, priority=RULE_PRIORITY, action=RuleAction.BLACKHOLE)
         for family in FAMILIES:
             await self.add_rule(blackhole(family=family, input_interface=interface))
 

@@ -61,7 +61,7 @@ class Route:
         return self.table, self.prefix, self.metric
 
 
-class Action(IntEnum):
+class RuleAction(IntEnum):
     """The actions of policy rules that we use (FR_ACT_* in linux/fib_rules.h)."""
 
     LOOKUP = 1
@@ -76,7 +76,7 @@ class Rule:
 
     family: int  # 4 or 6
     priority: int
-    action: int = Action.LOOKUP
+    action: int = RuleAction.LOOKUP
     table: int = 0  # of LOOKUP
     suppress_prefixlen: int | None = None  # LOOKUP ignores routes of this length or shorter
     goto: int | None = None  # the priority at which GOTO continues

@@ -13,7 +13,7 @@ from wgmap.net.errors import named_errors
 _TABLES = Path("/proc/thread-self/net/tcp"), Path("/proc/thread-self/net/tcp6")
 
 
-class State(IntEnum):
+class TcpState(IntEnum):
     """The states of net/tcp_states.h in which a socket can still carry data or connections."""
 
     ESTABLISHED = 1
@@ -29,12 +29,12 @@ class TcpSocket(NamedTuple):
 
     near: Endpoint
     far: Endpoint
-    state: State
+    state: TcpState
 
 
 def read() -> Iterator[TcpSocket]:
     """Yield all users' TCP sockets that listen or can still carry data. Raises NetworkError."""
-    states = {f"{state:02X}": state for state in State}
+    states = {f"{state:02X}": state for state in TcpState}
     for path in filter(Path.exists, _TABLES):
         with named_errors(str(path)):
             lines = path.read_text().splitlines()

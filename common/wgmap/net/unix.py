@@ -15,7 +15,7 @@ MAX_PATH = 107  # sun_path, without its terminating zero
 _UCRED = struct.Struct("3i")
 
 
-class Credentials(NamedTuple):
+class ProcessCredentials(NamedTuple):
     """The PID, UID and GID of the process at the other end of a unix socket (``struct ucred``)."""
 
     pid: int
@@ -61,13 +61,13 @@ def connect(path: Path, timeout_s: float | None) -> socket.socket:
     return client
 
 
-def peer_credentials(connection: socket.socket) -> Credentials:
+def peer_credentials(connection: socket.socket) -> ProcessCredentials:
     """Return PID, UID and GID of the process at the other end of a unix socket. Raises OSError.
 
     That is the process that has called connect() or listen() there.
     """
     data = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size)
-    return Credentials(*_UCRED.unpack(data))
+    return ProcessCredentials(*_UCRED.unpack(data))
 
 
 @contextlib.contextmanager

@@ -1,6 +1,6 @@
 """The messages by which map servers push a host's configuration, its assignment (ADR 23).
 
-An agent sends a ``Report`` of what it has, and gets an ``Answer`` with what it should have. It
+An agent sends a ``Report`` of what it has, and gets a ``ReportAnswer`` with what it should have. It
 repeats the report until an answer says that the log has recorded it. A server that finds a recorded
 report out of date sends a ``Notice``, which only makes the agent report again.
 
@@ -74,7 +74,7 @@ class Report(Struct, frozen=True, array_like=True, tag=1):
     tenant: Annotated[int, Meta(ge=0, lt=1 << 32)] = 0  # in which the host is
 
 
-class Answer(Struct, frozen=True, array_like=True, tag=2):
+class ReportAnswer(Struct, frozen=True, array_like=True, tag=2):
     """A map server's authoritative reply to an agent's status report, with its assignment."""
 
     nonce: _Unsigned
@@ -93,7 +93,7 @@ class Notice(Struct, frozen=True, array_like=True, tag=3):
     is_outdated: bool = True  # If False, the notice only shows that the server is alive.
 
 
-ToAgent: TypeAlias = Answer | Notice
+ToAgent: TypeAlias = ReportAnswer | Notice
 _REPORT = msgspec.msgpack.Decoder(Report)
 _TO_AGENT: msgspec.msgpack.Decoder[ToAgent] = msgspec.msgpack.Decoder(ToAgent)
 

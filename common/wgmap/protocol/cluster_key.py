@@ -56,7 +56,7 @@ class ClusterKey(NamedTuple):
         return True
 
 
-class Link(NamedTuple):
+class KeyLink(NamedTuple):
     """One step of key rotation: a cluster key, signed by its predecessor."""
 
     key: ClusterKey

@@ -37,7 +37,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCMSIV
 from msgspec import Meta
 
 from wgmap.addresses import Endpoint
-from wgmap.protocol.cluster_key import KEY_BYTES, SIGNATURE_BYTES, ClusterKey, Link, sign
+from wgmap.protocol.cluster_key import KEY_BYTES, SIGNATURE_BYTES, ClusterKey, KeyLink, sign
 from wgmap.protocol.joining import InvitedServer, check_server
 
 QUERY = 0xE8  # message types
@@ -114,7 +114,7 @@ def read_query(data: bytes, find_key: Callable[[int], ClusterKey | None]) -> Que
     return None if content is None else Query(key, nonce, int.from_bytes(content[:2]))
 
 
-def answer_with_links(query: Query, successors: Iterable[Link]) -> bytes:
+def answer_with_links(query: Query, successors: Iterable[KeyLink]) -> bytes:
     """Encode an answer with the next cluster keys after the querier's, each one signed."""
     page = islice(successors, MAX_LINKS_PER_PAGE)
     links = b"".join(_LINK.pack(*link.key, link.signature) for link in page)
@@ -175,7 +175,7 @@ class _Conversation:
             raise ValueError("not a page of links")
         self.listing = b""
         for number, public, signature in _LINK.iter_unpack(page):
-            link = Link(ClusterKey(number, public), signature)
+            link = KeyLink(ClusterKey(number, public), signature)
             if not link.follows(self.chain[-1]):
                 raise ValueError("a key without its predecessor's signature")
             self.chain.append(link.key)

@@ -16,7 +16,7 @@ from support.processes.agents import AgentHost
 from support.processes.fleet import contact, fleet
 from support.waiting import eventually
 from wgmap.net.nftables.nftsets import PrefixSet
-from wgmap_agent.core.types import Entry, Interface, Kind, State, StateChange
+from wgmap_agent.core.types import Interface, Kind, State, StateChange, StateKey
 from wgmap_agent.host.firewall.table import table_name
 from wgmap_agent.host.kernel import Kernel, open_kernel
 
@@ -82,7 +82,7 @@ class Host:
         """Count the agent's log messages about setting an entry of this kind."""
         return self.agent.log().count(f" set kind={kind} ")
 
-    def remove(self, entry: Entry, value: object) -> None:
+    def remove(self, entry: StateKey, value: object) -> None:
         """Remove an entry, or change it if it cannot be removed."""
         run = self.agent.namespace.run
         match entry:
@@ -103,7 +103,7 @@ class Host:
                 self._in_kernel(lambda kernel: kernel.apply(StateChange(*entry, value, None)))
 
 
-def chosen(state: State, *, each: bool) -> Iterator[tuple[Entry, object]]:
+def chosen(state: State, *, each: bool) -> Iterator[tuple[StateKey, object]]:
     """Yield the kernel entries to remove: all with ``each``, and otherwise one of each kind."""
     for _, some in itertools.groupby(
         sorted(state, key=lambda entry: entry[0]), lambda item: item[0]

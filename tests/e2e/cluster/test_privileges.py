@@ -23,7 +23,7 @@ from support.processes.supervisor import Server
 from support.waiting import TIMEOUT_S, eventually, wait_until
 from wgmap.net import tls_link
 from wgmap.wg.keys import PrivateKey
-from wgmap_cluster.admin.replica import Replica
+from wgmap_cluster.admin.replica import ReplicaClient
 from wgmap_cluster.cli.main import main as wgmap
 from wgmap_cluster.runtime.state_dir import CONTROL_KEY, MESH_KEY, load_key
 from wgmap_cluster.stream.messages import SOCKET_NAME
@@ -108,7 +108,7 @@ def shakes_hands(server: Server, peer: PrivateKey) -> bool:
 
 async def wait_for_relay_counters(server: Server) -> None:
     """Wait for relay counters in the replica's stream, which is how the admin process gets them."""
-    replica = Replica(server.state / SOCKET_NAME)
+    replica = ReplicaClient(server.state / SOCKET_NAME)
     following = asyncio.create_task(replica.run())
     await eventually(lambda: "packets" in replica.relay_counters)
     following.cancel()

@@ -18,7 +18,7 @@ from support.waiting import eventually
 from wgmap.addresses import IPNetwork
 from wgmap.net.errors import NetworkError
 from wgmap.net.nftables.text_rules import OTHER_RULES
-from wgmap.net.routes import MAIN_TABLE, PROTOCOL, Action, Rule
+from wgmap.net.routes import MAIN_TABLE, PROTOCOL, Rule, RuleAction
 from wgmap_agent.core import reconcile
 from wgmap_agent.core.problems import Problems
 from wgmap_agent.core.schedule import Timers
@@ -42,12 +42,12 @@ OVERLAY6 = ipaddress.ip_network("fd66::/64")
 NARROW_MTU = 1290
 RULES = (
     Rule(family=4, priority=10, table=MAIN_TABLE, destination=EID4, suppress_prefixlen=31),
-    Rule(family=4, priority=11, action=Action.GOTO, goto=13, fwmark=4342, fwmask=0xFF),
-    Rule(family=6, priority=11, action=Action.GOTO, goto=13, destination=EID6),
+    Rule(family=4, priority=11, action=RuleAction.GOTO, goto=13, fwmark=4342, fwmask=0xFF),
+    Rule(family=6, priority=11, action=RuleAction.GOTO, goto=13, destination=EID6),
     Rule(family=6, priority=11, table=MAIN_TABLE, input_interface="lo", udp_source_port=51820),
     Rule(family=4, priority=12, table=TABLE),
     Rule(family=6, priority=12, table=TABLE),
-    Rule(family=4, priority=13, action=Action.NOP),
+    Rule(family=4, priority=13, action=RuleAction.NOP),
 )
 
 

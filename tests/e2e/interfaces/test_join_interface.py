@@ -12,7 +12,7 @@ from wgmap.addresses import HostPort
 from wgmap.cli import join_client
 from wgmap.lisp.messages import LISP_PORT
 from wgmap.net.udp import open_socket
-from wgmap.protocol.joining import Answer, Invitation, InvitedServer, Request, Status, encode
+from wgmap.protocol.joining import Invitation, InvitedServer, JoinAnswer, Request, Status, encode
 from wgmap.wg.interface import Backend, InterfaceConfig, PeerConfig
 from wgmap.wg.keys import PrivateKey
 from wgmap_cluster.config import CONTROL_PORT
@@ -33,7 +33,7 @@ async def test_a_server_reaches_no_service_of_a_joining_host(
         bytes(16), expires=0, tunnels=1, prefix=0xFD77 << 48, servers=(invited,)
     )
     [host_key] = invitation.private_keys()
-    answer = Answer(Status.JOINED, "welcome")
+    answer = JoinAnswer(Status.JOINED, "welcome")
     with netbed("ji") as bed:
         server, host = bed.namespace("s"), bed.namespace("h")
         bed.veth(server, host, ["192.0.2.1/24"], ["192.0.2.2/24"])

@@ -9,7 +9,7 @@ from wgmap_agent.core.types import Status
 from wgmap_agent.host import metrics as agent
 from wgmap_cluster.admin import metrics as server
 from wgmap_cluster.admin.fleet import Fleet
-from wgmap_cluster.admin.replica import Replica
+from wgmap_cluster.admin.replica import ReplicaClient
 
 
 def agent_names() -> set[str]:
@@ -19,7 +19,7 @@ def agent_names() -> set[str]:
 
 def server_names() -> set[str]:
     """Return the names of a server's metrics, on either engine."""
-    replica = Replica(Path())
+    replica = ReplicaClient(Path())
     fleet = Fleet(replica.machine)
     families = server.families(replica, {}, None, fleet, {})
     return _names([*families, *server.gateway_families({}), *server.etcd_families({}, {})])

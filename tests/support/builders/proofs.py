@@ -8,8 +8,8 @@ from msgspec.structs import replace
 from support.builders.state_machine import prefix
 from wgmap.protocol.trust import (
     Certificate,
+    CertificateKind,
     Credentials,
-    Kind,
     Trust,
     Verified,
     certificate_in,
@@ -31,7 +31,9 @@ def secret_of(name: str) -> bytes:
 def certify(name: str, *prefixes: str, signer: bytes = SIGNER, **fields: Any) -> bytes:
     """Return a host's signed certificate, unless the fields say otherwise."""
     holder = public_key(secret_of(name))
-    certificate = Certificate(Kind.HOST, holder, name, tuple(map(prefix, prefixes)), serial=SERIAL)
+    certificate = Certificate(
+        CertificateKind.HOST, holder, name, tuple(map(prefix, prefixes)), serial=SERIAL
+    )
     return sign(signer, replace(certificate, **fields))
 
 

@@ -10,7 +10,7 @@ from support.builders.proofs import trust_of
 from support.builders.state_machine import prefix
 from support.core_control import SERVERS
 from wgmap.addresses import IPNetwork
-from wgmap.protocol.assignments import Answer, Assignment
+from wgmap.protocol.assignments import Assignment, ReportAnswer
 from wgmap.protocol.trust import Trust
 from wgmap_agent.assignment.assignments import Assignments, Outcome
 from wgmap_agent.config import Files
@@ -59,7 +59,7 @@ class AssignedHost:
     def assign(self, *local: IPNetwork, **changes: Any) -> Outcome:
         """Send the true assignment with these changes, while the host has these local networks."""
         truth = Assignment("web1", 0, 1, False, packed(ADDRESS), packed(*OVERLAY), "")
-        answer = Answer(0, b"", 1, replace(truth, **changes), is_recorded=False)
+        answer = ReportAnswer(0, b"", 1, replace(truth, **changes), is_recorded=False)
         outcome = self.assignments.on_answer(0.0, answer, self.core, local, may_be_exit=False)
         assert outcome is not None
         [self.group] = self.core.set_role.call_args.args

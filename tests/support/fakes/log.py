@@ -13,7 +13,7 @@ from wgmap_cluster.log.interface import (
     Proposal,
     check_command,
 )
-from wgmap_cluster.log.voters import Member, RefusedError
+from wgmap_cluster.log.voters import Member, VoterChangeError
 from wgmap_cluster.state.commands import Done, Refused
 from wgmap_cluster.state.machine import Machine
 
@@ -152,6 +152,6 @@ class MemoryLog:
         assert deadline_s > 0
         fit = [name for name in self.servers if name != self.leads and target in (None, name)]
         if not self.quorum or not fit:
-            raise RefusedError("nobody fits")
+            raise VoterChangeError("nobody fits")
         self.leads = fit[0]
         return self.leads

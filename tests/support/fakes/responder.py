@@ -22,9 +22,9 @@ from wgmap_cluster.stream.messages import (
     ContactsReply,
     Frame,
     Lease,
-    Link,
     Propose,
     ProposeResult,
+    StreamLink,
     ToFollower,
     ToReplica,
     connect,
@@ -36,7 +36,7 @@ M = TypeVar("M")
 class Client:
     """Attaches to a replica as a responder does, mirrors the state, and records other messages."""
 
-    def __init__(self, link: Link[ToReplica, ToFollower]) -> None:
+    def __init__(self, link: StreamLink[ToReplica, ToFollower]) -> None:
         self.link = link
         self.index = 0
         self.copies = 0

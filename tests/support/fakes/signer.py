@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from hashlib import sha256
 
 from wgmap.protocol import search
-from wgmap.protocol.cluster_key import ClusterKey, Link
+from wgmap.protocol.cluster_key import ClusterKey, KeyLink
 from wgmap.protocol.joining import InvitedServer
 
 
@@ -17,7 +17,7 @@ class Signer:
     def __init__(self, number: int, secret: bytes, servers: Sequence[InvitedServer]) -> None:
         self.servers = servers
         self.secret = secret
-        self.chain = [Link(ClusterKey.of(number, secret), b"")]
+        self.chain = [KeyLink(ClusterKey.of(number, secret), b"")]
 
     @property
     def key(self) -> ClusterKey:
@@ -28,7 +28,7 @@ class Signer:
         """Append keys to the chain. Two signers with different labels make different keys."""
         for _ in range(count):
             secret = sha256(label + self.secret).digest()
-            self.chain.append(Link.make(self.secret, ClusterKey.of(self.key.number + 1, secret)))
+            self.chain.append(KeyLink.make(self.secret, ClusterKey.of(self.key.number + 1, secret)))
             self.secret = secret
 
     def answer(self, data: bytes) -> bytes | None:

@@ -36,7 +36,7 @@ from wgmap_cluster.policy import file
 from wgmap_cluster.policy.access import Access
 from wgmap_cluster.replica import expiry
 from wgmap_cluster.responder import joining, lookups, registrations, reports
-from wgmap_cluster.responder.actions import RefusedError
+from wgmap_cluster.responder.actions import RejectedError
 from wgmap_cluster.responder.shares import Quota
 from wgmap_cluster.responder.subscriptions import Subscriptions
 from wgmap_cluster.runtime import rate_limit
@@ -158,7 +158,7 @@ def test_many_senders_cannot_block_the_refreshes_of_another_tenant(
     refreshes = lookups.Refreshes(network.service.consumer, 1.0, Counter())
     for address in itertools.islice(itertools.cycle(HOSTILE_TUNNELS), lookups.TENANT_REFRESHES):
         refreshes.add(b"", (address, 4342), HOSTILE, 0.0)
-    with pytest.raises(RefusedError):
+    with pytest.raises(RejectedError):
         refreshes.add(b"", (HOSTILE_TUNNELS[0], 4342), HOSTILE, 0.0)
     refreshes.add(b"", (VICTIM_TUNNEL, 4342), VICTIM, 0.0)
     assert len(refreshes) == lookups.TENANT_REFRESHES + 1

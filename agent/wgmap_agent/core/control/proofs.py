@@ -9,7 +9,7 @@ from the peer.
 from typing import NamedTuple
 
 from wgmap.limits.token_bucket import Rate, RateLimiter
-from wgmap.protocol.trust import Reason, Trust, UntrustedError, verify_proof
+from wgmap.protocol.trust import RejectionReason, Trust, UntrustedError, verify_proof
 from wgmap_agent.core.context import Context
 from wgmap_agent.core.schedule import BoundedDict
 from wgmap_agent.core.types import Certified
@@ -21,7 +21,9 @@ NEW_PROOFS = Rate(per_s=5.0, burst=20)
 class _Checked(NamedTuple):
     proof: bytes
     key: bytes
-    verdict: Certified | Reason  # on the signatures alone, because our floor and fence can change
+    verdict: (
+        Certified | RejectionReason
+    )  # on the signatures alone, because our floor and fence can change
 
 
 class Proofs:
@@ -33,7 +35,9 @@ class Proofs:
         self._limit = RateLimiter(NEW_PROOFS)
         self._last = BoundedDict[int, _Checked](context.settings.max_tunnels)  # by peer ID
 
-    def judge(self, now: float, peer_id: int, proof: bytes, key: bytes) -> Certified | Reason:
+    def judge(
+        self, now: float, peer_id: int, proof: bytes, key: bytes
+    ) -> Certified | RejectionReason:
         """Verify a peer's certificate and its signature of its data key.
 
         Returns the certificate, or the reason for rejecting the peer.
@@ -41,15 +45,15 @@ class Proofs:
         last = self._last.pop(peer_id, None)
         if last is None or last.proof != proof or last.key != key:
             if not self._limit.allows(peer_id, now):
-                return Reason.TOO_MANY_PROOFS
+                return RejectionReason.TOO_MANY_PROOFS
             last = _Checked(proof, key, self._verify(proof, key))
         self._last[peer_id] = last
         verdict = last.verdict
-        if isinstance(verdict, Reason):
+        if isinstance(verdict, RejectionReason):
             return verdict
         return self._trust.objection(verdict.serial, verdict.fence) or verdict
 
-    def _verify(self, proof: bytes, key: bytes) -> Certified | Reason:
+    def _verify(self, proof: bytes, key: bytes) -> Certified | RejectionReason:
         self._counters["proofs_checked"] += 1
         try:
             certificate, networks = verify_proof(self._trust.credentials.signer, proof, key)

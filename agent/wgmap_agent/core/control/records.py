@@ -21,7 +21,7 @@ from wgmap.addresses import Endpoint, IPAddress, IPNetwork, host_prefix
 from wgmap.lisp.messages import Action, Locator, Record
 from wgmap.lisp.records import DEFAULT_PORT
 from wgmap.lisp.sync_token import SyncToken
-from wgmap.protocol.trust import Reason
+from wgmap.protocol.trust import RejectionReason
 from wgmap.wg.keys import KEY_BYTES, PublicKey
 from wgmap_agent.core.context import Context
 from wgmap_agent.core.control.proofs import Proofs
@@ -118,14 +118,14 @@ class RecordReader:
         """Return whether a peer's records have a data key whose certificate must be verified."""
         return bool(self._proofs and records and self._usable_locators(records[0].locators))
 
-    def rejection(self, now: float, records: Sequence[Record]) -> Reason | None:
+    def rejection(self, now: float, records: Sequence[Record]) -> RejectionReason | None:
         """Return why a peer's certificate or key signature fails for its records, or None."""
         locators = self._usable_locators(records[0].locators) if records else []
         verdict = self._judge(now, records[0], locators) if locators else None
         if not isinstance(verdict, Certified):
             return verdict
         is_certified = all(is_covered(record.eid.prefix, verdict.networks) for record in records)
-        return None if is_certified else Reason.UNCERTIFIED_PREFIX
+        return None if is_certified else RejectionReason.UNCERTIFIED_PREFIX
 
     def on_sync_token(self, token: SyncToken) -> None:
         """Record from a server's sync token up to which number we have received all revocations.
@@ -162,7 +162,7 @@ class RecordReader:
         for record in records:
             if reason := peer_reason or self._check_prefix(record.eid.prefix, certified):
                 self._counters[f"record_rejected_{reason}"] += 1
-                if isinstance(reason, Reason):
+                if isinstance(reason, RejectionReason):
                     self.rejections.on_rejected(now, record.eid.prefix, reason)
             else:
                 accepted.append(record)
@@ -205,7 +205,7 @@ class RecordReader:
 
     def _judge(
         self, now: float, first: Record, locators: list[Locator]
-    ) -> Certified | Reason | None:
+    ) -> Certified | RejectionReason | None:
         """Verify the certificate and key signature in a peer's first record.
 
         Returns the certificate, the reason for a rejection, or None in an unsigned tenant.
@@ -221,7 +221,7 @@ class RecordReader:
         if overlaps(prefix, self._own_prefixes) or overlaps(prefix, self._attachment.held):
             return "own_prefix"
         if certified is not None and not is_covered(prefix, certified.networks):
-            return Reason.UNCERTIFIED_PREFIX
+            return RejectionReason.UNCERTIFIED_PREFIX
         return None
 
     def _usable_locators(self, locators: tuple[Locator, ...]) -> list[Locator]:

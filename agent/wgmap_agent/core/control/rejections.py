@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from wgmap.addresses import IPAddress, IPNetwork
-from wgmap.protocol.trust import Reason
+from wgmap.protocol.trust import RejectionReason
 from wgmap_agent.core.problems import Note, Problem
 from wgmap_agent.core.schedule import NEVER, BoundedDict
 
@@ -18,7 +18,7 @@ SHOWN_S = 300.0
 
 @dataclass(slots=True)
 class _Rejection:
-    reason: Reason
+    reason: RejectionReason
     first_at: float
     last_at: float
     stopped_packet_at: float = -NEVER
@@ -33,7 +33,7 @@ class Rejections:
     def __init__(self) -> None:
         self._by_prefix = BoundedDict[IPNetwork, _Rejection](MAX_REJECTIONS)
 
-    def on_rejected(self, now: float, prefix: IPNetwork, reason: Reason) -> None:
+    def on_rejected(self, now: float, prefix: IPNetwork, reason: RejectionReason) -> None:
         """Remember a mapping record whose certificate or key signature was rejected."""
         rejection = self._by_prefix.get(prefix)
         if rejection is None or now > rejection.last_at + SHOWN_S:

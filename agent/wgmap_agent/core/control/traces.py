@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from wgmap.addresses import IPAddress, host_prefix
 from wgmap.lisp.messages import MapNotify, MapReply, Record
 from wgmap.lisp.sync_token import TRACED, Report
-from wgmap.protocol.trust import Reason
+from wgmap.protocol.trust import RejectionReason
 from wgmap_agent.core.context import Context
 from wgmap_agent.core.control.lookups import is_authoritative
 from wgmap_agent.core.control.map_requests import RequestEncoder
@@ -33,7 +33,7 @@ class Trace:
     index: int | None = None  # the last log entry that the reply accounts for
     notified_s: float | None = None  # from the request's arrival to the peer's notification
     acknowledged_s: float | None = None  # from the request's arrival to the peer's acknowledgement
-    rejection: Reason | None = None  # of the records' proof, in a signed tenant
+    rejection: RejectionReason | None = None  # of the records' proof, in a signed tenant
     is_proven: bool = False  # The records have a valid proof.
 
 

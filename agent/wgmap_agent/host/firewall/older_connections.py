@@ -66,11 +66,11 @@ class _Sockets(NamedTuple):
 def _read_sockets(overlay: Collection[IPNetwork]) -> _Sockets:
     low, high = map(int, sysctl.read("net", "ipv4", "ip_local_port_range").split())
     sockets = list(tcp_sockets.read())
-    services = {each.near.port for each in sockets if each.state is tcp_sockets.State.LISTEN}
+    services = {each.near.port for each in sockets if each.state is tcp_sockets.TcpState.LISTEN}
     opened = []
     accepted = []
     for near, far, state in sockets:
-        if state is tcp_sockets.State.LISTEN or _ends_in(Connection(near, far), overlay) < 2:
+        if state is tcp_sockets.TcpState.LISTEN or _ends_in(Connection(near, far), overlay) < 2:
             continue
         if low <= near.port <= high and near.port not in services:
             opened.append(Connection(near, far))

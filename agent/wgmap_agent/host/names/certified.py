@@ -16,7 +16,7 @@ from dns.rdtypes.ANY.PTR import PTR
 
 from wgmap.addresses import host_prefix, prefix_to_bytes
 from wgmap.protocol.dns import DOMAIN
-from wgmap.protocol.trust import DNS_TYPE, Certificate, Reason, Trust, UntrustedError
+from wgmap.protocol.trust import DNS_TYPE, Certificate, RejectionReason, Trust, UntrustedError
 
 MAX_TTL_S = 30  # The caches of clients must not outlive a certificate by more than this.
 
@@ -30,7 +30,7 @@ def check(trust: Trust, name: Name, records: Collection[Rdata], response: Messag
         try:
             _check_record(certificate, name, record)
         except DNSException as error:  # such as a PTR record for a name that is no address
-            raise UntrustedError(Reason.OTHER_NAME) from error
+            raise UntrustedError(RejectionReason.OTHER_NAME) from error
 
 
 def _check_record(certificate: Certificate, name: Name, record: Rdata) -> None:
@@ -42,7 +42,7 @@ def _check_record(certificate: Certificate, name: Name, record: Rdata) -> None:
         address = record.to_text()
     # As an absolute name, "db.wgmap." would pass for the peer "db".
     if peer_name != dns.name.from_text(f"{certificate.name}.{DOMAIN}"):
-        raise UntrustedError(Reason.OTHER_NAME)
+        raise UntrustedError(RejectionReason.OTHER_NAME)
     # An address inside a certified network is not enough: a group's pool has those of its devices.
     if prefix_to_bytes(host_prefix(ip_address(address))) not in certificate.prefixes:
-        raise UntrustedError(Reason.UNCERTIFIED_PREFIX)
+        raise UntrustedError(RejectionReason.UNCERTIFIED_PREFIX)

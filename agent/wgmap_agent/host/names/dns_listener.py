@@ -62,7 +62,7 @@ CONTAINER_MARK = 0x77676E73  # of packets from containers; arbitrary, and set af
 LENGTH_BYTES = 2  # before each message over TCP (RFC 1035, section 4.2.2)
 _UDP_GRO = 104  # udp(7)
 _LITERAL_NAME = re.compile("[A-Za-z0-9_.=+-]+")  # names of interfaces that nft takes literally
-Answer: TypeAlias = Callable[[Message], Awaitable[Message]]
+QueryHandler: TypeAlias = Callable[[Message], Awaitable[Message]]
 Restriction: TypeAlias = Callable[[socket.socket], None]
 
 log = Logger("agent.names")
@@ -245,7 +245,7 @@ class DnsSockets(ABC):
 class Listener(DnsSockets):
     """Answers DNS for programs or containers at one address. Invalid queries get no reply."""
 
-    def __init__(self, address: IPAddress, port: int, answer: Answer) -> None:
+    def __init__(self, address: IPAddress, port: int, answer: QueryHandler) -> None:
         """Prepare a rate-limited DNS server at an address and port, without opening sockets yet.
 
         ``answer`` returns the reply to a query, or raises DNSException or ValueError.

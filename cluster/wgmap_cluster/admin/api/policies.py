@@ -25,14 +25,14 @@ from wgmap_cluster.admin.api.executor import Execute, require_complete
 from wgmap_cluster.admin.api.fields import TenantRef
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.api.tags import TagChange
-from wgmap_cluster.admin.metering import Meter
+from wgmap_cluster.admin.metering import CpuMeter
 from wgmap_cluster.admin.policy_child import PolicyChildren
 from wgmap_cluster.admin.policy_diff import RuleChanges
 from wgmap_cluster.admin.policy_jobs import Compared, Explain, LossView, Parse, Subject
 from wgmap_cluster.admin.responders import Responders
 from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.policy import file
-from wgmap_cluster.policy.ends import End, peer_with
+from wgmap_cluster.policy.ends import PeerEnd, peer_with
 from wgmap_cluster.policy.explain import Explanation
 from wgmap_cluster.policy.rules import Document, RuleSet
 from wgmap_cluster.state import policies, prefixes
@@ -129,7 +129,7 @@ class Policies:
         log: OperatorsLog,
         execute: Execute,
         confirmations: Confirmations,
-        meter: Meter,
+        meter: CpuMeter,
         responders: Responders,
     ) -> None:
         self._machine = machine
@@ -382,7 +382,7 @@ class Policies:
         content = self._content(tenant)
         return None if content is None else _decode(content)
 
-    def _find_exit(self, tenant: int, name: str, destination: str) -> End:
+    def _find_exit(self, tenant: int, name: str, destination: str) -> PeerEnd:
         """Return the destination of an ACL check: a public address behind the named exit node.
 
         Raises NotFoundError or ConfigError.
@@ -395,16 +395,16 @@ class Policies:
             raise ConfigError(f"an exit forwards only to public addresses, not to {destination!r}")
         return end._replace(address=host(address.packed))
 
-    def _find_end(self, tenant: int, given: str) -> End:
+    def _find_end(self, tenant: int, given: str) -> PeerEnd:
         """Return the peer with a name, or the one that has an address. Raises NotFoundError."""
         state = self._machine.state
         peer = state.peer(given, tenant)
         if peer is not None and not peer.revoked:
-            return End.of(state, peer)
+            return PeerEnd.of(state, peer)
         if literal := literal_address(given):
             address = host(literal.packed)
             if owner := peer_with(state, (tenant, address)):
-                return End.of(state, owner, address)
+                return PeerEnd.of(state, owner, address)
         label = state.tenant_label(tenant)
         raise NotFoundError(f"no peer of tenant {label} has the name or address {given!r}")
 

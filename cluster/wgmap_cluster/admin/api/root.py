@@ -33,7 +33,7 @@ from wgmap_cluster.admin.api.tokens import Tokens
 from wgmap_cluster.admin.api.usage import UsageReports
 from wgmap_cluster.admin.fleet import Fleet
 from wgmap_cluster.admin.gateway_health import GatewayHealth, of_all_gateways
-from wgmap_cluster.admin.metering import Meter
+from wgmap_cluster.admin.metering import CpuMeter
 from wgmap_cluster.admin.responders import Responders
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.log.interface import OperatorsLog
@@ -72,7 +72,7 @@ class AdminApi:
         self.time = ClusterTime(log)
         self._note = note
         self._lease_until = lease_until
-        self.meter = Meter()
+        self.meter = CpuMeter()
         self.fleet = Fleet(machine, self.meter.measure)
         self.fleet_summary = FleetSummary(machine, self.fleet, self.gateway_health)
         self.status = Status(

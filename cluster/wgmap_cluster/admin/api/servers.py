@@ -17,7 +17,7 @@ from wgmap_cluster.admin.api.fields import format_key
 from wgmap_cluster.admin.api.invitations import Invitations, InvitedView, ValidField
 from wgmap_cluster.admin.api.route import Barrier, Route
 from wgmap_cluster.log.interface import LogStatus, OperatorsLog
-from wgmap_cluster.log.voters import OperatorsVoters, RefusedError, voter_names
+from wgmap_cluster.log.voters import OperatorsVoters, VoterChangeError, voter_names
 from wgmap_cluster.membership.endpoints import given_endpoints
 from wgmap_cluster.state.commands import Origin, RetireServer
 from wgmap_cluster.state.machine import Machine
@@ -201,7 +201,7 @@ class Servers:
         previous_leader = self._log.status().leader
         try:
             leader = await self._voters.hand_over(body.target)
-        except RefusedError as error:
+        except VoterChangeError as error:
             raise UnavailableError(f"leadership was not handed over: {error}") from error
         return {"leader": leader, "previous_leader": previous_leader}
 

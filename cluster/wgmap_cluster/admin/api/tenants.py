@@ -34,8 +34,8 @@ from wgmap_cluster.admin.fleet import (
     HOSTS_OFFLINE,
     HOSTS_ONLINE,
     PEERS_PER_BATCH,
-    Entry,
     Fleet,
+    FleetEntry,
     narrow,
     natural_order,
     search_text,
@@ -340,7 +340,7 @@ class Tenants:
         if not (has_new_overlay or has_new_domain):
             return 0
 
-        def is_affected(entry: Entry) -> bool:
+        def is_affected(entry: FleetEntry) -> bool:
             spec = entry.peer.spec
             changes = (has_new_overlay and not spec.uses_exit, has_new_domain and not spec.routes)
             return any(changes) and not entry.peer.revoked

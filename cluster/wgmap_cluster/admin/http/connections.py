@@ -28,9 +28,9 @@ from wgmap.clock import now
 from wgmap.limits.token_bucket import Rate, RateLimiter
 from wgmap_cluster.admin import tokens
 from wgmap_cluster.admin.http.routing import MAX_TENANT_BODY_BYTES
-from wgmap_cluster.admin.metering import Meter
+from wgmap_cluster.admin.metering import CpuMeter
 from wgmap_cluster.listeners.acceptor import Acceptor, ClientSocket, start_tls
-from wgmap_cluster.listeners.certificates import Certificate
+from wgmap_cluster.listeners.certificates import TlsCertificate
 from wgmap_cluster.runtime.rate_limit import CpuBudget, cpu_rate
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Role
@@ -104,7 +104,7 @@ class Connection(ClientSocket):
 class _MeteredProtocol(asyncio.Protocol):
     """A layer between TLS and HTTP that limits received bytes, and charges tenants for parsing."""
 
-    def __init__(self, http: asyncio.Protocol, connection: Connection, meter: Meter) -> None:
+    def __init__(self, http: asyncio.Protocol, connection: Connection, meter: CpuMeter) -> None:
         self._http = http
         self._connection = connection
         self._meter = meter
@@ -139,7 +139,7 @@ class _MeteredProtocol(asyncio.Protocol):
 class Connections(Acceptor[Connection]):
     """Accepts TLS connections, and closes those that exceed a limit or lack a valid token."""
 
-    def __init__(self, machine: Machine, meter: Meter, time: ClusterTime) -> None:
+    def __init__(self, machine: Machine, meter: CpuMeter, time: ClusterTime) -> None:
         super().__init__(MAX_ANONYMOUS)
         self._time = time
         self._meter = meter
@@ -152,7 +152,7 @@ class Connections(Acceptor[Connection]):
         self._full_collections = CpuBudget(FULL_COLLECTIONS)
 
     async def serve(
-        self, listener: socket.socket, factory: Callable[[], asyncio.Protocol], tls: Certificate
+        self, listener: socket.socket, factory: Callable[[], asyncio.Protocol], tls: TlsCertificate
     ) -> NoReturn:
         """Accept connections until cancelled; ``factory`` makes the HTTP protocol of each."""
         async with asyncio.TaskGroup() as tasks:
@@ -170,7 +170,7 @@ class Connections(Acceptor[Connection]):
         self._limit_garbage()
         self._has_waiting.set()
 
-    async def _start_handshakes(self, tasks: asyncio.TaskGroup, tls: Certificate) -> NoReturn:
+    async def _start_handshakes(self, tasks: asyncio.TaskGroup, tls: TlsCertificate) -> NoReturn:
         """Start the handshakes of waiting connections, at most one per event-loop iteration."""
         while True:
             await self._has_waiting.wait()

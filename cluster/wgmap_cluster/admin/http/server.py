@@ -31,7 +31,7 @@ from wgmap_cluster.admin.oidc.provider import Provider
 from wgmap_cluster.admin.ports import Port
 from wgmap_cluster.admin.tokens import ROLE_HEADER, ROLES
 from wgmap_cluster.config import AdminSection
-from wgmap_cluster.listeners.certificates import Certificate
+from wgmap_cluster.listeners.certificates import TlsCertificate
 
 SHUTDOWN_S = 3.0
 KEEPALIVE_S = 15.0  # of a connection without requests
@@ -67,9 +67,9 @@ class AdminServer:
         self._api = api
         self._routes = api.routes()
         self._path = path
-        self._tcp: tuple[Certificate, Port] | None = None
+        self._tcp: tuple[TlsCertificate, Port] | None = None
         if tcp is not None and tcp.listen is not None and tcp.certificate is not None:
-            self._tcp = Certificate(tcp.certificate, tcp.tls), Port("admin.listen", tcp.listen)
+            self._tcp = TlsCertificate(tcp.certificate, tcp.tls), Port("admin.listen", tcp.listen)
         self._provider = Provider(tcp.oidc) if tcp and tcp.oidc else None
         self._cleanup = AsyncExitStack()  # stops everything in the reverse order of starting
 
@@ -99,7 +99,7 @@ class AdminServer:
         """Stop, and wait up to SHUTDOWN_S for each listener's running requests. Idempotent."""
         await self._cleanup.aclose()
 
-    async def _open_tcp(self, cleanup: AsyncExitStack, tls: Certificate, port: Port) -> None:
+    async def _open_tcp(self, cleanup: AsyncExitStack, tls: TlsCertificate, port: Port) -> None:
         cleanup.callback(port.close)
         self._api.status.watch(port)
         connections = Connections(self._api.machine, self._api.meter, self._api.time)

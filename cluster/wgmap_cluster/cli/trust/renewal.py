@@ -10,10 +10,10 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from wgmap.errors import ConflictError, UnavailableError, WgmapError
-from wgmap.protocol.trust import Certificate, Kind
+from wgmap.protocol.trust import Certificate, CertificateKind
 from wgmap_cluster.cli.peers import PAGE_SIZE, fetch_peer, fetch_peers
 from wgmap_cluster.cli.trust.signing import SigningRegistrar, decode, unix_time
-from wgmap_cluster.signing.ledger import Entry
+from wgmap_cluster.signing.ledger import LedgerEntry
 from wgmap_cluster.signing.signer import Change
 
 FORGOTTEN_SHARE = 10  # Removing more than 1 in this many peers from the ledger needs --yes.
@@ -127,7 +127,7 @@ class Renewal:
         serial = certificate.serial
         return self._ledger.peer_of(serial) or self._ledger.peer_named(certificate.name, serial)
 
-    def _find_gone(self, kept: set[int], invitations: list[_Listed]) -> list[Entry]:
+    def _find_gone(self, kept: set[int], invitations: list[_Listed]) -> list[LedgerEntry]:
         """Return the peers in the signer's database that are neither in ``kept`` nor invited.
 
         An invitation's expiry is taken from that database, so that no server can extend it.
@@ -172,4 +172,4 @@ def _order(listed: _Listed) -> tuple[bool, int]:
     """
     if listed.certificate is None:
         return True, 0
-    return listed.certificate.kind is not Kind.GROUP, listed.certificate.serial
+    return listed.certificate.kind is not CertificateKind.GROUP, listed.certificate.serial

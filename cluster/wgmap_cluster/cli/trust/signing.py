@@ -26,7 +26,7 @@ from wgmap.errors import (
     WgmapError,
 )
 from wgmap.protocol import joining
-from wgmap.protocol.trust import Certificate, Credentials, Kind
+from wgmap.protocol.trust import Certificate, CertificateKind, Credentials
 from wgmap.wg.keys import KEY_BYTES, PublicKey
 from wgmap_cluster.cli.command import resources
 from wgmap_cluster.cli.trust.registrar import (
@@ -39,7 +39,7 @@ from wgmap_cluster.cli.trust.registrar import (
 )
 from wgmap_cluster.peer_config import device_file
 from wgmap_cluster.signing import directory
-from wgmap_cluster.signing.ledger import Entry, Settings
+from wgmap_cluster.signing.ledger import LedgerEntry, Settings
 from wgmap_cluster.signing.signer import UNTIL_RENEWED, Change, Signed, Signer, pools
 from wgmap_cluster.state.peer_spec import NAME_PATTERN
 from wgmap_cluster.state.prefixes import is_host, text
@@ -101,7 +101,7 @@ class SigningRegistrar(Registrar):
     def tenant_of_group(self, name: str) -> str | None:
         """Return a group's tenant; ask the servers only if the signer does not know the group."""
         entry = self.signer.ledger.find(name)
-        is_signed = entry is not None and entry.certificate.kind is Kind.GROUP
+        is_signed = entry is not None and entry.certificate.kind is CertificateKind.GROUP
         return self.tenant if is_signed else super().tenant_of_group(name)
 
     def check_enrolment_by_key(self) -> None:
@@ -147,12 +147,12 @@ class SigningRegistrar(Registrar):
 
     def add_group(self, fields: Fields) -> Any:
         """Add a group."""
-        return self._add(Kind.GROUP, super().add_group, fields)
+        return self._add(CertificateKind.GROUP, super().add_group, fields)
 
     def add_device(self, fields: Fields) -> Any:
         """Add a device, with addresses that the signer chooses from its own records."""
-        view = self._add(Kind.DEVICE, super().add_device, fields)
-        device = self.signer.require(fields["name"], Kind.DEVICE)
+        view = self._add(CertificateKind.DEVICE, super().add_device, fields)
+        device = self.signer.require(fields["name"], CertificateKind.DEVICE)
         if not all(map(is_host, device.certificate.prefixes)):
             with self.locked():
                 view = _warn(view, self._sign_sites(device))
@@ -165,13 +165,13 @@ class SigningRegistrar(Registrar):
 
     def set_peer(self, name: str, fields: Fields, revision: Condition = None) -> Any:
         """Change a peer of any kind."""
-        kind = Kind.DEVICE if "device_key" in fields else None
+        kind = CertificateKind.DEVICE if "device_key" in fields else None
         return self._set(name, kind, partial(super().set_peer, name, revision=revision), fields)
 
     def set_group(self, name: str, fields: Fields, revision: Condition = None) -> Any:
         """Change a group, and reissue the certificates of its members."""
         send = partial(super().set_group, name, revision=revision)
-        return self._set(name, Kind.GROUP, send, fields)
+        return self._set(name, CertificateKind.GROUP, send, fields)
 
     def end(self, name: str, revision: int | None, *, revokes: bool = False) -> Any:
         """Delete or revoke a peer, first in the ledger and then on the servers.
@@ -212,13 +212,13 @@ class SigningRegistrar(Registrar):
         """Return the certificate of a peer or an invitation, if our key has signed it."""
         return self.signer.read(decode(view.get("certificate"))) if view else None
 
-    def has_joined(self, entry: Entry, shown: Certificate | None) -> bool:
+    def has_joined(self, entry: LedgerEntry, shown: Certificate | None) -> bool:
         """Return whether the servers' certificate shows that a peer used its last invitation."""
         return not entry.invited_until or bool(shown and shown.holder == entry.certificate.holder)
 
     def deliver(self, signed: Signed, name: str) -> None:
         """Upload a peer's new certificate to the servers, with the settings that it certifies."""
-        is_group = signed.entry.certificate.kind is Kind.GROUP
+        is_group = signed.entry.certificate.kind is CertificateKind.GROUP
         send = super().set_group if is_group else super().set_peer
         fields = self._values(signed.entry) | _key_field(signed.entry.certificate)
         send(name, fields | {"certificate": encode(signed.data)})
@@ -258,7 +258,7 @@ class SigningRegistrar(Registrar):
     def _identity(self, change: Change) -> tuple[object, ...]:
         return set(change.prefixes or ()), change.group, self.signer.fence_after(change)
 
-    def _add(self, kind: Kind, send: Callable[[Fields], Any], fields: Fields) -> Any:
+    def _add(self, kind: CertificateKind, send: Callable[[Fields], Any], fields: Fields) -> Any:
         name = fields["name"]
         change = _typed(fields)
         with self.locked():
@@ -272,7 +272,7 @@ class SigningRegistrar(Registrar):
             return self._send(signed, send, _without_routes(fields) | self._values(signed.entry))
 
     def _set(
-        self, name: str, kind: Kind | None, send: Callable[[Fields], Any], fields: Fields
+        self, name: str, kind: CertificateKind | None, send: Callable[[Fields], Any], fields: Fields
     ) -> Any:
         change = _typed(fields)
         with self.locked():
@@ -280,7 +280,7 @@ class SigningRegistrar(Registrar):
             entry = self.signer.ledger.find(name)
             if not self._needs_signer(entry, fields):
                 return send(fields)
-            if entry is None and kind is Kind.GROUP and change.prefixes:
+            if entry is None and kind is CertificateKind.GROUP and change.prefixes:
                 if view and self._lacks_typed_values(name, change):
                     advice = "type its --gateway-key and the --tag of its fence too"
                     raise ConflictError(f"{name} has no certificate yet; {advice}")
@@ -292,10 +292,10 @@ class SigningRegistrar(Registrar):
             warnings = self._sign_members(self.signer.members(signed.entry))
             return _warn(result, [*warnings, *self._sign_sites(signed.previous, signed.entry)])
 
-    def _needs_signer(self, entry: Entry | None, fields: Fields) -> bool:
+    def _needs_signer(self, entry: LedgerEntry | None, fields: Fields) -> bool:
         if not _SIGNED_FIELDS.isdisjoint(fields):
             return True
-        if entry and entry.certificate.kind is Kind.DEVICE and "exit" in fields:
+        if entry and entry.certificate.kind is CertificateKind.DEVICE and "exit" in fields:
             return True
         fence = entry.certificate.fence if entry else ""
         is_undelivered = entry is not None and entry.delivered != entry.certificate.serial
@@ -311,7 +311,7 @@ class SigningRegistrar(Registrar):
         lacks_fence = self.signer.fence_after(change, fence) != self.signer.fence_after(change)
         return lacks_fence or (bool(view["gateway_key"]) and change.holder is None)
 
-    def _require_joined(self, entry: Entry, view: Fields | None) -> None:
+    def _require_joined(self, entry: LedgerEntry, view: Fields | None) -> None:
         if view is None:
             advice = "if a renaming was interrupted, wgmap trust renew completes it"
             raise NotFoundError(
@@ -321,13 +321,15 @@ class SigningRegistrar(Registrar):
             advice = "let its new host join first, or invite that again"
             raise ConflictError(f"the last invitation of {entry.name} is unused; {advice}")
 
-    def _sign_sites(self, *peers: Entry | None) -> list[str]:
+    def _sign_sites(self, *peers: LedgerEntry | None) -> list[str]:
         """Reissue gateway members' certificates with these devices' site LANs; return warnings.
 
         No error is raised, because the device has changed already and its file may not be printed
         yet.
         """
-        devices = (peer for peer in peers if peer and peer.certificate.kind is Kind.DEVICE)
+        devices = (
+            peer for peer in peers if peer and peer.certificate.kind is CertificateKind.DEVICE
+        )
         routers = (each for each in devices if not all(map(is_host, each.certificate.prefixes)))
         groups = filter(None, map(self.signer.ledger.entry, {router.group for router in routers}))
         members = [each for group in groups for each in self.signer.members_with_other_sites(group)]
@@ -343,7 +345,7 @@ class SigningRegistrar(Registrar):
             return [each for each in self.client.get(path)["warnings"] if each not in known]
         return [f"refusals of its networks are unknown; see wgmap device show {device}"]
 
-    def _sign_members(self, members: Iterable[Entry]) -> list[str]:
+    def _sign_members(self, members: Iterable[LedgerEntry]) -> list[str]:
         """Reissue members' certificates with their group's prefixes, and return warnings."""
         warnings = []
         for member in members:
@@ -365,10 +367,10 @@ class SigningRegistrar(Registrar):
         self.signer.delivered(signed)
         return _warn(result, signed.warnings)
 
-    def _values(self, entry: Entry) -> dict[str, Any]:
+    def _values(self, entry: LedgerEntry) -> dict[str, Any]:
         """Return the name, prefixes and group in the signer's record of a peer, as API fields."""
         fields = {"name": entry.name, "prefixes": _texts(entry.certificate.prefixes)}
-        if entry.certificate.kind is not Kind.GROUP:
+        if entry.certificate.kind is not CertificateKind.GROUP:
             fields["group"] = self.signer.group_of(entry).name if entry.group else ""
         return fields
 
@@ -377,7 +379,7 @@ class SigningRegistrar(Registrar):
 
         Only the endpoint is the server's: a false one does not have the gateway's private key.
         """
-        device = self.signer.require(name, Kind.DEVICE)
+        device = self.signer.require(name, CertificateKind.DEVICE)
         group = self.signer.group_of(device).certificate
         settings = self.signer.ledger.settings
         try:
@@ -486,7 +488,9 @@ def _deleted_in_ledger(name: str) -> Fields:
 
 
 def _key_field(certificate: Certificate) -> dict[str, str]:
-    field = {Kind.GROUP: "gateway_key", Kind.DEVICE: "device_key"}.get(certificate.kind)
+    field = {CertificateKind.GROUP: "gateway_key", CertificateKind.DEVICE: "device_key"}.get(
+        certificate.kind
+    )
     return {field: encode(certificate.holder)} if field else {}
 
 

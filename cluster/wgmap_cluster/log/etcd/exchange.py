@@ -23,7 +23,7 @@ NOTE_INTERVAL_S = 0.5
 ALIVE_S = 3.0  # A server counts as alive if its note came within this time.
 _ID_BYTES = 8  # A request and its reply begin with the same random ID.
 _REMEMBERED_IDS = 1024
-Answer: TypeAlias = Callable[[bytes], Awaitable[bytes]]
+QuestionHandler: TypeAlias = Callable[[bytes], Awaitable[bytes]]
 
 
 class _ReceivedNote(NamedTuple):
@@ -37,7 +37,7 @@ class Exchange:
 
     def __init__(self, name: str, client: Client, layout: Keys, watcher: Watcher) -> None:
         self.note = b""
-        self.answer: Answer = empty_reply
+        self.answer: QuestionHandler = empty_reply
         self._name = name
         self._client = client
         self._keys = layout

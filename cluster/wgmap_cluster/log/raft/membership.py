@@ -15,10 +15,10 @@ import msgspec
 from wgmap.daemon.log import Logger
 from wgmap_cluster.log.interface import MemberStatus
 from wgmap_cluster.log.raft.library import RaftCore, now
-from wgmap_cluster.log.raft.messages import Note
+from wgmap_cluster.log.raft.messages import PublishedNote
 from wgmap_cluster.log.raft.transport import Transport
 from wgmap_cluster.log.raft.wal import OWN_DISK, Entry
-from wgmap_cluster.log.voters import Member, RefusedError
+from wgmap_cluster.log.voters import Member, VoterChangeError
 
 _LOG = Logger("raft")
 
@@ -46,12 +46,12 @@ class MembershipChange(msgspec.Struct, frozen=True):
 
     @classmethod
     def unpack(cls, request: bytes) -> "MembershipChange":
-        """Decode a request. Raises RefusedError if it is malformed."""
+        """Decode a request. Raises VoterChangeError if it is malformed."""
         try:
             return msgspec.msgpack.decode(request[1:], type=cls)
         except msgspec.DecodeError as error:
             msg = "malformed membership change"
-            raise RefusedError(msg) from error
+            raise VoterChangeError(msg) from error
 
 
 def pack_members(members: tuple[Member, ...]) -> bytes:
@@ -142,13 +142,13 @@ class Membership:
     def entry_for(self, core: RaftCore, request: bytes, responsive: set[str]) -> bytes:
         """On the leader, return the configuration entry for a packed ``MembershipChange``.
 
-        ``responsive`` names the servers that have replied recently. Raises RefusedError if the
+        ``responsive`` names the servers that have replied recently. Raises VoterChangeError if the
         change is invalid, or not safe yet.
         """
         change = MembershipChange.unpack(request)
         if core.noop_index is None or core.commit_index < max(core.noop_index, self.index):
             msg = "another change is not committed yet"
-            raise RefusedError(msg)
+            raise VoterChangeError(msg)
         members = self._members_after(core, change, responsive)
         self._require_quorum(members, responsive)
         return pack_members(members)
@@ -160,7 +160,7 @@ class Membership:
         if not change.add:
             if name == self._name:
                 msg = "it is the leader; transfer leadership first"
-                raise RefusedError(msg)
+                raise VoterChangeError(msg)
             # A learner would otherwise receive entries until its timeout.
             self.learners = {
                 learner: until for learner, until in self.learners.items() if learner.name != name
@@ -171,7 +171,7 @@ class Membership:
             return self.members
         if name in by_name:
             msg = "a server of that name has another address; remove it first"
-            raise RefusedError(msg)
+            raise VoterChangeError(msg)
         self._require_caught_up(core, change.member, responsive)
         disk_id = core.wal.disk_ids.get(name, b"")
         return (*self.members, replace(change.member, store=disk_id))
@@ -181,7 +181,7 @@ class Membership:
         silent = {member.name for member in members} - responsive - {self._name}
         if 2 * len(silent) >= len(members):
             msg = f"too many of the remaining servers do not answer: {', '.join(sorted(silent))}"
-            raise RefusedError(msg)
+            raise VoterChangeError(msg)
 
     def _require_caught_up(self, core: RaftCore, member: Member, responsive: set[str]) -> None:
         """Make ``member`` a learner, and refuse until it has caught up. The caller retries."""
@@ -189,10 +189,10 @@ class Membership:
         match_index = core.match_indexes().get(member.name, 0)
         if match_index + _MAX_LEARNER_LAG < core.wal.last:
             msg = f"{member.name} is catching up ({match_index} of {core.wal.last})"
-            raise RefusedError(msg)
+            raise VoterChangeError(msg)
         if member.name not in responsive:
             msg = f"{member.name} does not answer"
-            raise RefusedError(msg)
+            raise VoterChangeError(msg)
 
     def expire_learners(self, *, is_leader: bool) -> bool:
         """Drop learners after their timeout or a loss of leadership. Return whether any was."""
@@ -233,7 +233,7 @@ class OtherServers:
         if time < self._note_due:
             return
         self._note_due = time + self._core.settings.note_interval_s
-        note = Note(self._own_note, self._core.timeouts.peak_fsync_s)
+        note = PublishedNote(self._own_note, self._core.timeouts.peak_fsync_s)
         for name in self._membership.others():
             if self._transport.connected(name):
                 self._core.send(name, note)

@@ -139,7 +139,7 @@ class ReadReply(Base, frozen=True, tag=13):
     at: Number
 
 
-class Note(Base, frozen=True, tag=14):
+class PublishedNote(Base, frozen=True, tag=14):
     """A server's periodic status note (``ReplicatedLog.publish``), with its peak fsync time."""
 
     data: bytes
@@ -153,7 +153,7 @@ class Ask(Base, frozen=True, tag=15):
     data: bytes
 
 
-class Answer(Base, frozen=True, tag=16):
+class AskReply(Base, frozen=True, tag=16):
     """The reply to the Ask with the same ``id``."""
 
     id: Number
@@ -174,9 +174,9 @@ Message: TypeAlias = (
     | Proposed
     | ReadRequest
     | ReadReply
-    | Note
+    | PublishedNote
     | Ask
-    | Answer
+    | AskReply
 )
 
 encode = msgspec.msgpack.encode

@@ -17,7 +17,7 @@ from wgmap_cluster.log.raft.elections import Elections
 from wgmap_cluster.log.raft.library import RaftCore, now
 from wgmap_cluster.log.raft.membership import COMMAND_ENTRY
 from wgmap_cluster.log.raft.messages import Propose, Proposed
-from wgmap_cluster.log.voters import RefusedError
+from wgmap_cluster.log.voters import VoterChangeError
 
 Callback = Callable[[Proposal], None]
 NO_QUORUM = "the leader has no quorum"
@@ -60,7 +60,7 @@ class Proposals:
     """This server's pending proposals and, on the leader, those that followers forward.
 
     Two callbacks handle proposals that are not state machine commands. ``entry_for`` returns the
-    entry to append or raises RefusedError, and ``on_appended`` runs after the append.
+    entry to append or raises VoterChangeError, and ``on_appended`` runs after the append.
     """
 
     def __init__(
@@ -129,7 +129,7 @@ class Proposals:
                 continue
             try:
                 index = self._append(pending.command)
-            except RefusedError as error:
+            except VoterChangeError as error:
                 self._complete(request_id, Proposal(Outcome.NOT_APPLIED, reason=str(error)))
                 continue
             pending.leader = self._core.name
@@ -146,7 +146,7 @@ class Proposals:
         )
 
     def _append(self, command: bytes) -> int:
-        """Append the entry for a proposal and return its index. Raises RefusedError."""
+        """Append the entry for a proposal and return its index. Raises VoterChangeError."""
         wal = self._core.wal
         is_special = command[:1] != COMMAND_ENTRY
         if is_special:
@@ -192,7 +192,7 @@ class Proposals:
         for request_id, command in message.items:
             try:
                 indexes.append((request_id, self._append(command)))
-            except RefusedError as error:
+            except VoterChangeError as error:
                 indexes.append((request_id, _REFUSED))
                 reason = str(error)
         core.send(name, Proposed(core.term, tuple(indexes), reason))

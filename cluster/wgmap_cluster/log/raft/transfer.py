@@ -9,7 +9,7 @@ from wgmap_cluster.log.raft.library import RaftCore, now
 from wgmap_cluster.log.raft.membership import TRANSFER_REQUEST
 from wgmap_cluster.log.raft.messages import TimeoutNow
 from wgmap_cluster.log.raft.proposals import Proposals
-from wgmap_cluster.log.voters import RefusedError
+from wgmap_cluster.log.voters import VoterChangeError
 
 _LOG = Logger("raft")
 
@@ -35,16 +35,16 @@ class LeadershipTransfer:
         """Start a transfer to ``target``, or to the most up-to-date follower; return its name.
 
         The transfer is aborted if the target does not catch up within an election timeout. Raises
-        RefusedError if this server is not the leader, or no follower is eligible.
+        VoterChangeError if this server is not the leader, or no follower is eligible.
         """
         if not self._core.is_leader:
             msg = f"this server is not the leader; the leader is {self._core.leader or 'unknown'}"
-            raise RefusedError(msg)
+            raise VoterChangeError(msg)
         eligible = self._eligible(target)
         if not eligible:
             fault = "is not connected or lags far behind"
             msg = f"{target} {fault}" if target else f"every other server {fault}, or there is none"
-            raise RefusedError(msg)
+            raise VoterChangeError(msg)
         chosen = max(sorted(eligible), key=lambda name: eligible[name])
         self._target = chosen
         self._pause_proposals()

@@ -57,7 +57,7 @@ _OVER = 1  # NFT_LIMIT_F_INV
 _ELEMENTS = 3  # NFTA_SET_ELEM_LIST_ELEMENTS
 
 
-class Entry(NamedTuple):
+class CountedElement(NamedTuple):
     """An element of an nftables map from addresses to a number, with its packet counter."""
 
     key: bytes
@@ -107,13 +107,13 @@ class AddressMap(NamedTuple):
         """Return the messages that delete map elements, which must exist."""
         return _change_elements(DELETE_ELEMENTS, self.name, [{1: {1: key}} for key in keys])
 
-    def read(self, connection: Netlink, table: str) -> Iterator[Entry]:
+    def read(self, connection: Netlink, table: str) -> Iterator[CountedElement]:
         """Yield the map's elements. Raises NetworkError, with ENOENT if the map is missing."""
         for reply in dump(connection, GET_ELEMENTS, table, encode({2: self.name})):
             for _, element in netlink.iter_attributes(netlink.nested(reply, _ELEMENTS)):
                 number = int.from_bytes(netlink.nested(element, 2, 1), sys.byteorder)
                 packets = int.from_bytes(netlink.nested(element, 7, 2, 2))
-                yield Entry(netlink.nested(element, 1, 1), number, packets)
+                yield CountedElement(netlink.nested(element, 1, 1), number, packets)
 
 
 class EndpointSet(NamedTuple):

@@ -12,7 +12,7 @@ from support.sim.agents.tls import TlsLinks
 from support.sim.agents.wireguard import WireGuardInterface
 from support.sim.agents.world import EPOCH, Timer
 from wgmap.internet import DEFAULT_ROUTES
-from wgmap.protocol.assignments import Answer
+from wgmap.protocol.assignments import ReportAnswer
 from wgmap.protocol.parts import Reassembly
 from wgmap.wg.interface import InterfaceState, PeerConfig
 from wgmap.wg.keys import PublicKey
@@ -203,7 +203,7 @@ class Loop:
         self._base[Kind.WIREGUARD, Interface.CONTROL] = InterfaceEntry(self._host.control.key, port)
         self.agent.on_kernel_state(now, {}, frozenset())  # A scan has all entries compared.
 
-    def _on_answer(self, now: float, answer: Answer) -> None:
+    def _on_answer(self, now: float, answer: ReportAnswer) -> None:
         outcome = self._assignments.on_answer(
             now, answer, self.agent, local=(), may_be_exit=self._saved.is_exit
         )

@@ -44,7 +44,7 @@ def with_the_stolen_proof(true: Record, stolen: Record) -> Record:
 
 def under_another_signer(true: Record, stolen: Record) -> Record:
     key = trust.public_key(SIGNING_SECRET)
-    certificate = self_signed(trust.Kind.HOST, key, prefix_to_bytes(true.eid.prefix))
+    certificate = self_signed(trust.CertificateKind.HOST, key, prefix_to_bytes(true.eid.prefix))
     holder = trust.Trust(trust.Credentials(key, SIGNING_SECRET, certificate), SIGNING_SECRET)
     proof = holder.prove(stolen.locators[0].key or b"")
     return replace(true, locators=stolen.locators, proof=proof)
@@ -64,7 +64,7 @@ FORGERIES: tuple[Forgery, ...] = (
 )
 
 
-def self_signed(kind: trust.Kind, holder: bytes, prefix: bytes) -> bytes:
+def self_signed(kind: trust.CertificateKind, holder: bytes, prefix: bytes) -> bytes:
     """Return a certificate from the attacker's own signing key."""
     certificate = trust.Certificate(kind, holder, "thief", (prefix,), serial=HIGH_SERIAL)
     return trust.sign(SIGNING_SECRET, certificate)

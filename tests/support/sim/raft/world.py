@@ -22,7 +22,7 @@ from wgmap_cluster.log.raft.node import RaftNode
 from wgmap_cluster.log.raft.settings import Settings
 from wgmap_cluster.log.raft.transport import Transport
 from wgmap_cluster.log.raft.wal import LogImage
-from wgmap_cluster.log.voters import Member, RefusedError
+from wgmap_cluster.log.voters import Member, VoterChangeError
 
 SETTINGS = Settings(
     snapshot_entries=30,
@@ -288,7 +288,7 @@ class World:
         active = self.active()
         leading = [s.node for s in active if s.node is not None and s.node.is_leader]
         if dice < 0.003 and leading:
-            with contextlib.suppress(RefusedError):
+            with contextlib.suppress(VoterChangeError):
                 leading[0].transfer.begin(None)
                 self.checks.count("transfers")
         elif dice < 0.008 and leading and len(self.servers) > 2:

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from wgmap.addresses import prefix_to_bytes
 from wgmap.errors import ConfigError
-from wgmap.protocol.assignments import Answer, Assignment, decode_report, encode
+from wgmap.protocol.assignments import Assignment, ReportAnswer, decode_report, encode
 from wgmap_agent.assignment.acceptance import (
     ORDER_MEMORY_S,
     Decision,
@@ -164,7 +164,7 @@ def test_a_report_with_a_long_non_ascii_refusal_is_still_decodable() -> None:
 
 def test_an_older_assignment_is_accepted_only_from_a_restored_cluster_or_after_a_timeout() -> None:
     newest = NewestAnswer()
-    answer = Answer(0, b"lost", 100, assignment(), is_recorded=False)
+    answer = ReportAnswer(0, b"lost", 100, assignment(), is_recorded=False)
     assert newest.accept(0.0, answer)
     assert not newest.accept(1.0, replace(answer, index=99))
     assert newest.accept(2.0, replace(answer, cluster=b"restored", index=5))

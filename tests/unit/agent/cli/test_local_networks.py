@@ -12,7 +12,7 @@ from wgmap.addresses import HostPort
 from wgmap.cli import join_client
 from wgmap.config import to_toml
 from wgmap.errors import ConflictError
-from wgmap.protocol.joining import Answer, Invitation, InvitedServer, Status
+from wgmap.protocol.joining import Invitation, InvitedServer, JoinAnswer, Status
 from wgmap_agent import config
 from wgmap_agent.cli import join, local_networks, main
 from wgmap_agent.core.types import CONTROL_PREFIX
@@ -32,7 +32,9 @@ def office(monkeypatch: pytest.MonkeyPatch) -> None:
     underlay = Underlay((), {ip_network(OFFICE): "eth0", ip_network(BRIDGE): "docker0"}, 0)
     monkeypatch.setattr(local_networks, "_read_underlay", AsyncMock(return_value=underlay))
     monkeypatch.setattr(join_client, "read_invitation", lambda _: INVITATION)
-    monkeypatch.setattr(join, "_ask_servers", lambda *_: Answer(Status.JOINED, to_toml(identity())))
+    monkeypatch.setattr(
+        join, "_ask_servers", lambda *_: JoinAnswer(Status.JOINED, to_toml(identity()))
+    )
     monkeypatch.setattr(join, "_start_agent", lambda *_: "Started.")
     monkeypatch.setattr(join, "enable_forwarding", lambda *_, **__: "")
 

@@ -18,7 +18,7 @@ from wgmap.config import to_toml
 from wgmap.daemon.metrics.families import render
 from wgmap.errors import ConfigError, UnavailableError
 from wgmap.protocol import assignments, joining
-from wgmap.protocol.joining import Answer, Invitation, InvitationError, InvitedServer, Status
+from wgmap.protocol.joining import Invitation, InvitationError, InvitedServer, JoinAnswer, Status
 from wgmap.protocol.trust import Credentials
 from wgmap_agent import config
 from wgmap_agent.cli import config_file, formatting, join
@@ -42,7 +42,7 @@ class Host:
     def __init__(self, directory: Path) -> None:
         self.path = config_file.make_config(directory)
         self.trust_file = directory / TRUST
-        self.servers = AsyncMock(return_value=Answer(Status.JOINED, to_toml(identity())))
+        self.servers = AsyncMock(return_value=JoinAnswer(Status.JOINED, to_toml(identity())))
 
     def join(self, invitation: Invitation, *, new: bool = False, force: bool = False) -> str:
         parsed = joining.read(invitation.write())
@@ -83,7 +83,7 @@ def test_a_signed_join_rejects_an_overlay_smaller_than_the_certified_one(
     host: Host, mode: str
 ) -> None:
     enrol = getattr(host, mode)
-    lie = Answer(Status.JOINED, to_toml(identity(overlay=[ADDRESS])))
+    lie = JoinAnswer(Status.JOINED, to_toml(identity(overlay=[ADDRESS])))
     host.servers.side_effect = [lie, lie, host.servers.return_value]
     with pytest.raises(ConfigError, match="the overlay lacks"):
         enrol(SIGNED)
@@ -112,7 +112,7 @@ def test_a_signed_host_rejects_a_control_prefix_that_it_has_not_configured(
     lan = "fd00::/64"
     invitation = replace(SIGNED, prefix=0xFD00 << 48)
     lie = identity() | {"control": {"prefix": lan}}
-    host.servers.return_value = Answer(Status.JOINED, to_toml(lie))
+    host.servers.return_value = JoinAnswer(Status.JOINED, to_toml(lie))
     for questions, each in enumerate((invitation, SIGNED)):
         with pytest.raises(ConfigError, match=r"set control\.prefix"):
             enrol(each)
@@ -124,18 +124,18 @@ def test_a_signed_host_rejects_a_control_prefix_that_it_has_not_configured(
 
 @pytest.mark.parametrize(
     "answer",
-    [Answer(Status.REFUSED, "\x1bcno\r"), Answer(Status.JOINED, '"\\u001bcno\\n" = 1')],
+    [JoinAnswer(Status.REFUSED, "\x1bcno\r"), JoinAnswer(Status.JOINED, '"\\u001bcno\\n" = 1')],
     ids=["refusal", "key in the identity"],
 )
 def test_terminal_control_characters_in_a_join_answer_are_escaped(
-    host: Host, answer: Answer, capsys: pytest.CaptureFixture[str]
+    host: Host, answer: JoinAnswer, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def join() -> int:
         host.join(SIGNED)
         return 0
 
     if answer.status is Status.JOINED:
-        answer = Answer(answer.status, f"{answer.text}\n{host.servers.return_value.text}")
+        answer = JoinAnswer(answer.status, f"{answer.text}\n{host.servers.return_value.text}")
     host.servers.return_value = answer
     assert finish("wgmap-agent", join)
     error = capsys.readouterr().err
@@ -209,7 +209,7 @@ async def test_a_new_certificate_is_saved_and_shown(host: Host) -> None:
     assigned = replace(assigned, certificate=RENEWED.certificate)
     with closing(service.store):
         service.loop = MagicMock()
-        service._on_answer(assignments.Answer(0, b"", 1, assigned, is_recorded=False))
+        service._on_answer(assignments.ReportAnswer(0, b"", 1, assigned, is_recorded=False))
         service.loop = None
     assert host.credentials() == RENEWED
     status = json.loads(json.dumps(ControlSocket(service)._status(), default=str))

@@ -25,7 +25,7 @@ from support.sim.agents.application import ip_packet
 from wgmap.addresses import Endpoint, relay_prefix
 from wgmap.lisp import codec
 from wgmap.lisp.messages import MapNotify, MapRegister, MapReply, MapRequest, Record
-from wgmap.protocol.trust import Reason, Trust
+from wgmap.protocol.trust import RejectionReason, Trust
 from wgmap.wg.interface import InterfaceState, PeerState
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_agent.core.agent import Agent
@@ -60,12 +60,14 @@ def claim(address: str, key: PrivateKey, prover: Trust, **fields: Any) -> Record
 
 TRUTH = claim(BOB_IP, BOB_KEY, BOB)
 LIES = {
-    Reason.UNSIGNED: claim(BOB_IP, THIEF_KEY, BOB, proof=b""),
-    Reason.OTHER_KEY: claim(BOB_IP, THIEF_KEY, BOB, proof=TRUTH.proof),
-    Reason.UNCERTIFIED_PREFIX: claim(BOB_IP, THIEF_KEY, MALLORY),
-    Reason.OTHER_SIGNER: claim(BOB_IP, THIEF_KEY, trust_of("bob", BOB_IP, signer=OTHER_SIGNER)),
-    Reason.OLD: claim(BOB_IP, THIEF_KEY, trust_of("bob", BOB_IP, serial=4)),
-    Reason.FENCED: claim(BOB_IP, THIEF_KEY, trust_of("bob", BOB_IP, fence="theirs")),
+    RejectionReason.UNSIGNED: claim(BOB_IP, THIEF_KEY, BOB, proof=b""),
+    RejectionReason.OTHER_KEY: claim(BOB_IP, THIEF_KEY, BOB, proof=TRUTH.proof),
+    RejectionReason.UNCERTIFIED_PREFIX: claim(BOB_IP, THIEF_KEY, MALLORY),
+    RejectionReason.OTHER_SIGNER: claim(
+        BOB_IP, THIEF_KEY, trust_of("bob", BOB_IP, signer=OTHER_SIGNER)
+    ),
+    RejectionReason.OLD: claim(BOB_IP, THIEF_KEY, trust_of("bob", BOB_IP, serial=4)),
+    RejectionReason.FENCED: claim(BOB_IP, THIEF_KEY, trust_of("bob", BOB_IP, fence="theirs")),
 }
 
 
@@ -178,7 +180,7 @@ class Victim:
 @pytest.mark.parametrize("way", ["answer", "notification", "name"])
 @pytest.mark.parametrize("reason", LIES)
 def test_a_forged_record_attracts_no_packet_in_a_signed_tenant(
-    reason: Reason, way: str, is_signed: bool
+    reason: RejectionReason, way: str, is_signed: bool
 ) -> None:
     victim = Victim(is_signed)
     if way == "name":
@@ -197,7 +199,7 @@ def test_a_forged_record_attracts_no_packet_in_a_signed_tenant(
 
 
 @pytest.mark.parametrize("reason", [None, *LIES])
-def test_a_trace_shows_the_reason_for_rejecting_a_proof(reason: Reason | None) -> None:
+def test_a_trace_shows_the_reason_for_rejecting_a_proof(reason: RejectionReason | None) -> None:
     victim = Victim()
     traces = victim.agent.trace(0.0, ip_address(BOB_IP))
     victim.flush()
@@ -423,7 +425,7 @@ def test_a_server_gets_no_relay_prefix_in_the_overlay(is_signed: bool) -> None:
 
 @pytest.mark.parametrize("reason", LIES)
 def test_a_rejected_proof_is_a_status_problem_only_while_it_stops_our_packets(
-    reason: Reason,
+    reason: RejectionReason,
 ) -> None:
     victim = Victim()
     victim.notify(LIES[reason])

@@ -60,7 +60,7 @@ from wgmap_agent.host.control_client import Json, request
 from wgmap_agent.host.firewall.enforcement import Enforcement
 from wgmap_agent.host.kernel import Changed
 from wgmap_agent.host.kernel_sync import ROUTE_BATCH, KernelSync
-from wgmap_agent.host.loop import End, Loop
+from wgmap_agent.host.loop import EndReason, Loop
 from wgmap_agent.host.store import make_keys
 
 
@@ -465,7 +465,7 @@ async def test_a_removed_interface_ends_the_agents_loop_but_other_netlink_errors
         for is_lost in (False, False, True):
             await loop._kernel_sync._scan()
             assert loop._end.done() is is_lost
-        assert loop._end.result() is End.LOST
+        assert loop._end.result() is EndReason.LOST
 
 
 async def test_route_churn_by_other_programs_does_not_postpone_the_full_kernel_scan(
@@ -550,7 +550,7 @@ async def test_an_ending_loop_leaves_new_packets_in_the_tun_for_the_next_loop(
             kernels.send(answer)
             loop._send(Replies(deliver=[b"ping"]))
             assert kernels.recv(2000) == b"ping"
-            loop.end(End.RELOADED)
+            loop.end(EndReason.RELOADED)
         assert tun.take() == b"second"
 
 

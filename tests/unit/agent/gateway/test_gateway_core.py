@@ -26,7 +26,7 @@ from wgmap.protocol.devices import (
     SiteEndpoint,
     SiteQuery,
 )
-from wgmap.protocol.trust import Kind, Trust
+from wgmap.protocol.trust import CertificateKind, Trust
 from wgmap.wg.interface import PeerConfig, PeerState
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_agent.gateway import client, core
@@ -681,7 +681,7 @@ def sign_members(world: World) -> Trust:
 def enrol_signed(world: World, number: int, **fields: Any) -> PrivateKey:
     """Enrol a device whose certificate is right, unless the fields say otherwise."""
     key = PrivateKey.generate()
-    fields = {"kind": Kind.DEVICE, "holder": bytes(key.public), **fields}
+    fields = {"kind": CertificateKind.DEVICE, "holder": bytes(key.public), **fields}
     certificate = certify("phone", fields.pop("address", str(POOL[number])), **fields)
     device = new_device(number, key.public)
     spec = msgspec.structs.replace(device.spec, certificate=certificate)
@@ -694,7 +694,7 @@ def enrol_signed(world: World, number: int, **fields: Any) -> PrivateKey:
     [
         ("other_signer", {"signer": OTHER_SIGNER}),
         ("other_key", {"holder": b"k" * 32}),
-        ("other_kind", {"kind": Kind.GROUP}),
+        ("other_kind", {"kind": CertificateKind.GROUP}),
         ("uncertified_prefix", {"address": str(POOL[12])}),
         ("old_certificate", {"serial": 4}),
         ("fenced", {"fence": "theirs"}),

@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from wgmap.net.routes import LOCAL_TABLE, MAIN_TABLE, Action, Rule
+from wgmap.net.routes import LOCAL_TABLE, MAIN_TABLE, Rule, RuleAction
 from wgmap_agent.assignment.overlaps import peers_inside
 from wgmap_agent.core.types import Interface, Kind, RouteEntry, StateChange
 from wgmap_agent.host.kernel import order_changes
@@ -38,7 +38,7 @@ def test_our_policy_rules_precede_all_others_except_the_local_table_and_vrfs(
 
 def test_new_policy_rules_are_added_before_the_old_ones_are_removed() -> None:
     def block(first: int) -> list[Rule]:
-        actions = Action.GOTO, Action.LOOKUP, Action.NOP
+        actions = RuleAction.GOTO, RuleAction.LOOKUP, RuleAction.NOP
         return [Rule(family=4, priority=first + n, action=kind) for n, kind in enumerate(actions)]
 
     removals = [StateChange(Kind.RULE, rule, True, None) for rule in block(10)]

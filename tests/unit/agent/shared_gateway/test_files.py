@@ -103,7 +103,7 @@ def test_a_correctly_signed_certificate_with_an_invalid_field_is_rejected(
 ) -> None:
     secret = bytes(32)
     signer = trust.public_key(secret)
-    valid = trust.Certificate(trust.Kind.HOST, signer, "edge-2", ())
+    valid = trust.Certificate(trust.CertificateKind.HOST, signer, "edge-2", ())
     assert trust.verify(signer, trust.sign(secret, valid)).certificate == valid
     with pytest.raises(trust.UntrustedError, match="unreadable"):
         trust.verify(signer, trust.sign(secret, replace(valid, **fields)))

@@ -8,7 +8,7 @@ import pytest
 from support.fakes.log import MemoryLog
 from wgmap.daemon.metrics.histogram import Histogram
 from wgmap_cluster.admin.api.history import MAX_SAMPLES, History
-from wgmap_cluster.admin.replica import Replica
+from wgmap_cluster.admin.replica import ReplicaClient
 from wgmap_cluster.log.interface import LogStatus
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.stream.messages import CountersView, ReplicaStatus, no_counters
@@ -64,7 +64,7 @@ def test_a_counter_reset_by_a_responder_restart_gives_no_negative_rate() -> None
 
 def test_a_replica_restart_does_not_count_the_responders_totals_twice() -> None:
     """A new replica knows nothing about the responder until its first report, a second later."""
-    replica = Replica(Path("none"))
+    replica = ReplicaClient(Path("none"))
     history = History(replica.counters, ClusterTime(MemoryLog(Machine())))
     reports: list[list[dict[str, int]]]
     reports = [[{"lookup.received": 1000}], [], [{}], [{"lookup.received": 1010}]]

@@ -16,7 +16,7 @@ from wgmap.errors import ConfigError
 from wgmap_cluster.admin import policy_child, policy_jobs
 from wgmap_cluster.admin.policy_child import TENANT_ALLOWANCE, PolicyChildren, run_child
 from wgmap_cluster.admin.policy_diff import Losses
-from wgmap_cluster.admin.policy_jobs import Allowance, Answer, Parse
+from wgmap_cluster.admin.policy_jobs import Allowance, JobResult, Parse
 from wgmap_cluster.policy.file import TENANT_LIMITS
 from wgmap_cluster.state.rows import Role
 
@@ -54,7 +54,7 @@ async def test_tenant_jobs_are_fair_queued_and_charged_if_killed_and_operators_s
     started = []
     release = asyncio.Event()
 
-    async def run(job: Parse, allowance: Allowance) -> Answer:
+    async def run(job: Parse, allowance: Allowance) -> JobResult:
         if allowance != TENANT_ALLOWANCE:
             return policy_jobs.answer(job)
         started.append(int(job.text))

@@ -20,7 +20,7 @@ from wgmap_cluster.admin.api.caller import Caller
 from wgmap_cluster.admin.api.fleet import FleetSummary
 from wgmap_cluster.admin.fleet import ALL, Fleet
 from wgmap_cluster.admin.http import auth, connections, routing
-from wgmap_cluster.admin.metering import Meter
+from wgmap_cluster.admin.metering import CpuMeter
 from wgmap_cluster.runtime import rate_limit
 from wgmap_cluster.runtime.rate_limit import cpu_rate
 from wgmap_cluster.state.rows import Role
@@ -59,7 +59,7 @@ async def work(steps: list[str], letter: str, length: int) -> None:
 
 
 async def test_all_requests_and_tasks_of_a_tenant_share_one_time_slice_per_round() -> None:
-    meter = Meter()
+    meter = CpuMeter()
     steps: list[str] = []
     await asyncio.gather(
         *(meter.run(HOSTILE, work(steps, "h", 5)) for _ in range(10)),
@@ -79,7 +79,7 @@ async def test_a_tenant_over_its_cpu_quota_has_its_running_requests_paused(
     monkeypatch.setattr(token_bucket, "MAX_DEBT_S", 1e6)
     monkeypatch.setattr(rate_limit, "thread_time", lambda: 1000.0 * steps.count("h"))
     monkeypatch.setattr(metering, "TOTAL_CPU", cpu_rate(share=1.0, burst_s=1e6))
-    meter = Meter()
+    meter = CpuMeter()
     hostile = asyncio.gather(*(meter.run(HOSTILE, work(steps, "h", 5)) for _ in range(10)))
     await meter.run(VICTIM, work(steps, "v", 10))
     assert steps.count("h") == 1

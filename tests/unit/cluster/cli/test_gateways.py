@@ -629,7 +629,7 @@ async def test_a_members_next_subject_key_cannot_be_derived_from_its_control_key
     control_key = PrivateKey.parse(made[CONTROL_KEY]).reveal()  # A server has made it.
     secret = bytes(32)
     public = trust.public_key(secret)
-    forged = trust.sign(secret, trust.Certificate(trust.Kind.HOST, public, "thief", ()))
+    forged = trust.sign(secret, trust.Certificate(trust.CertificateKind.HOST, public, "thief", ()))
     thief = trust.Trust(trust.Credentials(public, secret, forged), control_key)
     member = trust.Trust(trust.Credentials.read(made[TRUST]), control_key)
     assert trust.own_key_in(thief.prove(KEY)) != trust.own_key_in(member.prove(KEY))

@@ -17,7 +17,7 @@ from support.builders.state_machine import revision
 from wgmap import __version__
 from wgmap.config import parse
 from wgmap.wg.keys import PublicKey
-from wgmap_agent.config import Identity
+from wgmap_agent.config import IdentityFile
 
 KEY = str(PublicKey(state_machine.key(1)))
 ADD = ("peer", "add", "a1", "--prefix", "10.66.1.1/32", "--prefix", "fd66::1/128")
@@ -37,7 +37,7 @@ async def test_peer_add_prints_an_identity_file_that_the_agent_accepts(cluster: 
     ended = await wgmap(cluster, *ADD_KEY)
     assert (ended.code, ended.err) == (0, "")
 
-    config = parse(ended.out.encode(), Identity, "printed")
+    config = parse(ended.out.encode(), IdentityFile, "printed")
     assert config.agent.name == "a1"
     assert [str(prefix) for prefix in config.agent.prefixes] == ["10.66.1.1/32", "fd66::1/128"]
     assert [str(prefix) for prefix in config.agent.overlay] == ["10.66.0.0/16", "fd66::/64"]
@@ -66,7 +66,7 @@ async def test_peer_add_with_json_returns_the_peer_and_its_identity_file(cluster
     await cluster.set_tenant(7)
     added = await json_of(cluster, *ADD_KEY, "--tenant", "t7")
     assert (added["name"], added["tenant"], added["control_key"]) == ("a1", "t7", KEY)
-    assert parse(added["config"].encode(), Identity, "printed").agent.instance_id == 7
+    assert parse(added["config"].encode(), IdentityFile, "printed").agent.instance_id == 7
     assert "/var/lib/wgmap-agent/identity.toml" in added["config"], "where the package has it"
 
 

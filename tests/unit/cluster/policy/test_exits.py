@@ -8,7 +8,7 @@ from support.builders.state_machine import prefix
 from wgmap.protocol.grants import Service
 from wgmap_cluster.policy import file
 from wgmap_cluster.policy.access import Access
-from wgmap_cluster.policy.ends import End
+from wgmap_cluster.policy.ends import PeerEnd
 from wgmap_cluster.policy.explain import explain
 from wgmap_cluster.state.peer_spec import PeerSpec
 
@@ -49,6 +49,6 @@ def test_the_internet_is_never_a_source_and_excludes_private_addresses(
 def test_an_explanation_allows_only_public_addresses_through_an_exit_node(
     address: str, *, is_allowed: bool
 ) -> None:
-    ends = End("web1", WEB), End("gw1", EXIT, prefix(address))
+    ends = PeerEnd("web1", WEB), PeerEnd("gw1", EXIT, prefix(address))
     explanation = explain(access_of("web", "gw 0.0.0.0/0"), *ends, Service.parse("tcp/443"))
     assert bool(explanation.allowed_by) == is_allowed

@@ -24,7 +24,7 @@ from wgmap.protocol.grants import (
 )
 from wgmap_cluster.policy import file
 from wgmap_cluster.policy.access import Access, Flow, Verdict
-from wgmap_cluster.policy.ends import End
+from wgmap_cluster.policy.ends import PeerEnd
 from wgmap_cluster.policy.explain import Explanation, explain
 from wgmap_cluster.state.peer_spec import PeerSpec
 
@@ -89,7 +89,7 @@ def test_random_policies_agree_with_a_naive_model(seeds: range) -> None:
                     assert is_granted(verdict, *ends, service_of(*named)) == expected, seed
                     assert not expected or may_reply(reverse, ends[1], service_of(*named)), seed
                 named = rng.choice(SERVICES)
-                one, other = (End("x", peer.spec, prefix(str(at))) for peer, at in ends)
+                one, other = (PeerEnd("x", peer.spec, prefix(str(at))) for peer, at in ends)
                 allowed_by = explain(access, one, other, service_of(*named)).allowed_by
                 assert bool(allowed_by) == policy.allows(*ends, named), seed
     assert min(outcomes[True], outcomes[False]) > outcomes.total() / 20
@@ -97,7 +97,7 @@ def test_random_policies_agree_with_a_naive_model(seeds: range) -> None:
 
 def why(text: str, source: str, destination: str, service: str) -> Explanation:
     tags = {"web1": source, "db1": destination}
-    first, second = (End(name, PeerSpec(tags=tuple(tags[name].split()))) for name in tags)
+    first, second = (PeerEnd(name, PeerSpec(tags=tuple(tags[name].split()))) for name in tags)
     return explain(access_of(text), first, second, Service.parse(service))
 
 
@@ -134,7 +134,7 @@ def test_an_explanation_does_not_expand_a_rule_beyond_the_limit(
     text += f"[rules.wide]\nfrom = {networks}\nto = {networks}\nports = {ports}\n"
     access = access_of(text)
     router = PeerSpec((prefix("10.1.0.0/16"),))
-    ends = End("a", router, prefix("10.1.1.1/32")), End("b", router, prefix("10.1.2.1/32"))
+    ends = PeerEnd("a", router, prefix("10.1.1.1/32")), PeerEnd("b", router, prefix("10.1.2.1/32"))
     made = Mock(wraps=Flow)
     monkeypatch.setattr("wgmap_cluster.policy.access.Flow", made)
     assert explain(access, *ends, Service.parse("tcp/1")).nearest[0].rule == "wide"

@@ -13,7 +13,7 @@ from support.fakes.log import MemoryLog
 from support.waiting import TIMEOUT_S, eventually
 from wgmap_cluster.log.interface import MAX_ASK_BYTES, LogStatus, MemberStatus, Outcome, Proposal
 from wgmap_cluster.replica import decider, forwarding
-from wgmap_cluster.replica.forwarding import Batch, Reply, Situation, Verdict, to_winner
+from wgmap_cluster.replica.forwarding import Batch, ForwardedOutcome, Reply, Situation, to_winner
 from wgmap_cluster.state import commands, entries, rows
 from wgmap_cluster.state.commands import (
     Command,
@@ -222,7 +222,7 @@ async def test_a_command_is_not_decided_after_its_deadline(cluster: Cluster) -> 
 
 
 def test_an_unknown_refusal_reason_from_a_later_release_is_still_a_refusal() -> None:
-    proposal = Verdict(Outcome.APPLIED, refusal="EMBARGO", text=b"a1").proposal(7)
+    proposal = ForwardedOutcome(Outcome.APPLIED, refusal="EMBARGO", text=b"a1").proposal(7)
     assert proposal.result == Refused(Reason.OTHER, "EMBARGO a1")
 
 

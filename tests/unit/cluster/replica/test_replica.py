@@ -34,11 +34,11 @@ from wgmap.errors import UnavailableError
 from wgmap.wg.interface import InterfaceConfig, PeerConfig
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin.api.root import AdminApi
-from wgmap_cluster.admin.replica import Replica as Remote
+from wgmap_cluster.admin.replica import ReplicaClient
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.interfaces.control import ControlPeers
 from wgmap_cluster.log.interface import LogError, Outcome, Proposal
-from wgmap_cluster.log.voters import Member, RefusedError
+from wgmap_cluster.log.voters import Member, VoterChangeError
 from wgmap_cluster.membership import membership_file
 from wgmap_cluster.membership.membership_file import SavedMembership
 from wgmap_cluster.replica import replica as module
@@ -280,9 +280,9 @@ async def test_the_leader_deletes_an_ephemeral_peer_only_while_some_server_sees_
 
 
 @asynccontextmanager
-async def followed(whole: Whole) -> AsyncIterator[Remote]:
+async def followed(whole: Whole) -> AsyncIterator[ReplicaClient]:
     """Connect the admin process's end of the link."""
-    remote = Remote(whole.directory / SOCKET_NAME)
+    remote = ReplicaClient(whole.directory / SOCKET_NAME)
     task = asyncio.create_task(remote.run())
     try:
         await asyncio.wait_for(remote.has_state.wait(), TIMEOUT_S)
@@ -308,7 +308,7 @@ async def test_the_admin_process_has_a_commands_rows_when_its_remote_call_return
         await eventually(lambda: remote.machine.copies() == whole.machine.copies())
         whole.log.servers["ms2"] = Member("ms2", "[fd00::2]:4343")
         assert await remote.hand_over("ms2") == "ms2"
-        with pytest.raises(RefusedError, match="nobody fits"):
+        with pytest.raises(VoterChangeError, match="nobody fits"):
             await remote.hand_over("ms9")
 
 
@@ -347,7 +347,7 @@ async def test_a_pending_admin_call_fails_as_unavailable_when_the_replica_stops(
 @asynccontextmanager
 async def followed_while_it_runs(
     whole: Whole,
-) -> AsyncIterator[tuple[Remote, Callable[[], object]]]:
+) -> AsyncIterator[tuple[ReplicaClient, Callable[[], object]]]:
     """Connect the admin process's end of the link, with a function that stops the replica."""
     running = asyncio.create_task(whole.replica.run())
     async with followed(whole) as remote:
@@ -360,7 +360,7 @@ async def test_the_admin_process_discards_an_interrupted_full_copy_of_the_state(
     tmp_path: Path,
 ) -> None:
     """Otherwise later changes would go into the unfinished copy, which is never used."""
-    remote = Remote(tmp_path / SOCKET_NAME)
+    remote = ReplicaClient(tmp_path / SOCKET_NAME)
     async with listening(tmp_path) as attached:
         task = asyncio.create_task(remote.run())
         try:

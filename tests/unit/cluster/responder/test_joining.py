@@ -6,8 +6,8 @@ from msgspec.structs import replace
 
 from support.builders.tables import SETTINGS, Network, enrolled, key, packed, server, told
 from wgmap.config import parse
-from wgmap.protocol.joining import MESSAGE, Answer, Request, Status, decode, encode
-from wgmap_agent.config import Identity
+from wgmap.protocol.joining import MESSAGE, JoinAnswer, Request, Status, decode, encode
+from wgmap_agent.config import IdentityFile
 from wgmap_cluster.responder.actions import Action, Send
 from wgmap_cluster.responder.joining import MAX_IN_FLIGHT, sanitize_host_name
 from wgmap_cluster.state import invitations
@@ -35,11 +35,11 @@ def ask(
     return list(made.service.serve(data, (at, 40000), made.now))
 
 
-def answer(actions: list[Action]) -> Answer:
+def answer(actions: list[Action]) -> JoinAnswer:
     (action,) = actions
     assert isinstance(action, Send)
     assert action.destination == (AT, 40000)
-    return decode(action.datagram, Answer)
+    return decode(action.datagram, JoinAnswer)
 
 
 def committed(made: Network, proposed: Propose) -> list[Action]:
@@ -56,7 +56,7 @@ def test_a_joining_host_gets_its_identity_after_the_commit() -> None:
     assert ask(made) == [], "it is being committed: nothing is proposed twice"
     joined = answer(committed(made, proposed))
     assert joined.status is Status.JOINED
-    identity = parse(joined.text.encode(), Identity, "answer")
+    identity = parse(joined.text.encode(), IdentityFile, "answer")
     assert identity.agent.name == "web1"
     assert [str(prefix) for prefix in identity.agent.prefixes] == ["10.66.0.1/32", "fd66::1/128"]
     assert answer(ask(made)) == joined, "asked again: the same, without the log"
@@ -66,7 +66,7 @@ def test_a_join_with_a_used_invitation_is_refused_without_a_log_entry() -> None:
     made = network()
     made.change(replace(ROW, joined=1, last="db"))
     refused = answer(ask(made))
-    assert refused == Answer(Status.REFUSED, "the invitation has been used: db joined with it")
+    assert refused == JoinAnswer(Status.REFUSED, "the invitation has been used: db joined with it")
 
 
 def test_without_a_quorum_a_joining_host_is_told_to_retry() -> None:
@@ -134,7 +134,7 @@ def test_a_host_learns_of_an_expired_invitation_before_the_tables_show_the_expir
     assert isinstance(proposed, Propose)
     result = ProposeResult(proposed.number, applied=False, refused=Reason.EXPIRED)
     actions = made.service.on_replica_message(result, made.now)
-    assert answer(actions) == Answer(Status.REFUSED, "the invitation has expired")
+    assert answer(actions) == JoinAnswer(Status.REFUSED, "the invitation has expired")
 
 
 def test_a_removed_server_is_silent_until_it_has_a_lease_again() -> None:

@@ -103,7 +103,7 @@ def dual_stack_host(number: int, tenant: int) -> list[Row]:
     peer = replace(signed(f"a{number}", *addresses), name=f"{number:x<40}", tenant=tenant)
     secret = key("secret")
     certificate = trust.Certificate(
-        trust.Kind.HOST,
+        trust.CertificateKind.HOST,
         trust.public_key(secret),
         peer.name,
         peer.spec.prefixes,

@@ -21,7 +21,14 @@ from support.fakes.responder import map_register
 from wgmap.lisp import codec
 from wgmap.lisp.messages import MapRegister
 from wgmap.lisp.sync_token import NOTHING_HELD, OF_REGISTRATION, UNKNOWN, SyncToken
-from wgmap.protocol.assignments import MESSAGE, Answer, Notice, Report, decode_to_agent, encode
+from wgmap.protocol.assignments import (
+    MESSAGE,
+    Notice,
+    Report,
+    ReportAnswer,
+    decode_to_agent,
+    encode,
+)
 from wgmap_cluster.peer_config.agent_config import assignment
 from wgmap_cluster.responder.actions import Action
 from wgmap_cluster.responder.notifier import BROADCAST_RATE
@@ -31,14 +38,14 @@ from wgmap_cluster.state.rows import HostReport, Peer, Tenant
 from wgmap_cluster.stream.messages import Propose
 
 
-def messages(actions: list[Action]) -> list[tuple[str, Answer | Notice]]:
+def messages(actions: list[Action]) -> list[tuple[str, ReportAnswer | Notice]]:
     ours = (send for send in sent(actions) if send.datagram.startswith(MESSAGE))
     return [(send.destination[0], decode_to_agent(send.datagram)) for send in ours]
 
 
-def ask(network: Network, digest: bytes = b"") -> Answer:
+def ask(network: Network, digest: bytes = b"") -> ReportAnswer:
     ((_, answer),) = messages(network.send("a1", encode(Report(7, "1.0", digest=digest))))
-    assert isinstance(answer, Answer)
+    assert isinstance(answer, ReportAnswer)
     return answer
 
 

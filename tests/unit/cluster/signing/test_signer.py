@@ -9,8 +9,8 @@ import pytest
 
 from support.builders.state_machine import prefix
 from wgmap.errors import LimitError
-from wgmap.protocol.trust import Certificate, Kind
-from wgmap_cluster.signing.ledger import Entry, Ledger, Settings
+from wgmap.protocol.trust import Certificate, CertificateKind
+from wgmap_cluster.signing.ledger import Ledger, LedgerEntry, Settings
 from wgmap_cluster.signing.signer import Change, Signer
 from wgmap_cluster.state.prefixes import around, overlaps
 
@@ -30,8 +30,8 @@ def test_the_ledgers_prefix_index_finds_the_same_overlaps_as_a_linear_scan(signe
     addresses = (bytes(rng.choices((0, 255), k=size)) for size in (4, 16) * 60)
     prefixes = [around(address, rng.randint(0, 8 * len(address))) for address in addresses]
     for serial, each in enumerate(prefixes, 1):
-        certificate = Certificate(Kind.HOST, b"", f"p{serial}", (each,), serial=serial)
-        signer.ledger.put(Entry(certificate, serial))
+        certificate = Certificate(CertificateKind.HOST, b"", f"p{serial}", (each,), serial=serial)
+        signer.ledger.put(LedgerEntry(certificate, serial))
     for each in prefixes:
         found = [claim.prefix for claim in signer.ledger.claims(each)]
         assert sorted(found) == sorted(other for other in prefixes if overlaps(each, other))
@@ -40,7 +40,7 @@ def test_the_ledgers_prefix_index_finds_the_same_overlaps_as_a_linear_scan(signe
 def test_a_signature_costs_the_same_in_a_larger_ledger(signer: Signer) -> None:
     def add(name: str) -> None:
         signer.invite(name, Change(), SECRET, 0)
-        signer.add(Kind.DEVICE, f"phone-{name}", Change(holder=SECRET), 0)
+        signer.add(CertificateKind.DEVICE, f"phone-{name}", Change(holder=SECRET), 0)
 
     def count_instructions(name: str, route: str) -> int:
         handler = mock.Mock(return_value=0)
@@ -52,7 +52,9 @@ def test_a_signature_costs_the_same_in_a_larger_ledger(signer: Signer) -> None:
         signer.ledger.database.set_progress_handler(None, 1)
         return handler.call_count
 
-    signer.add(Kind.GROUP, "access", Change(prefixes=(prefix("10.9.0.0/16"),), holder=SECRET), 0)
+    signer.add(
+        CertificateKind.GROUP, "access", Change(prefixes=(prefix("10.9.0.0/16"),), holder=SECRET), 0
+    )
     few = count_instructions("a", "10.1.0.0/16")
     for number in range(200):
         add(f"p{number}")
@@ -89,7 +91,11 @@ def test_a_restored_ledger_recovers_no_revoked_peer_and_no_device_without_a_grou
 ) -> None:
     address = (prefix("10.0.0.1/32"),)
     signer.end("stolen", 1)
-    assert not signer.recover(Certificate(Kind.HOST, SECRET, "stolen", address, serial=5))
-    assert not signer.recover(Certificate(Kind.DEVICE, SECRET, "phone", address, serial=5))
-    assert signer.recover(Certificate(Kind.HOST, SECRET, "other", address, serial=5))
-    assert not signer.recover(Certificate(Kind.HOST, SECRET, "older", address, serial=4))
+    assert not signer.recover(
+        Certificate(CertificateKind.HOST, SECRET, "stolen", address, serial=5)
+    )
+    assert not signer.recover(
+        Certificate(CertificateKind.DEVICE, SECRET, "phone", address, serial=5)
+    )
+    assert signer.recover(Certificate(CertificateKind.HOST, SECRET, "other", address, serial=5))
+    assert not signer.recover(Certificate(CertificateKind.HOST, SECRET, "older", address, serial=4))

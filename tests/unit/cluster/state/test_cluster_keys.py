@@ -3,7 +3,7 @@
 import pytest
 
 from support.builders.state_machine import CONTROL, ORIGIN, Driver, prefix
-from wgmap.protocol.cluster_key import ClusterKey, Link
+from wgmap.protocol.cluster_key import ClusterKey, KeyLink
 from wgmap_cluster.admin import backup
 from wgmap_cluster.state.cluster_keys import usable_key
 from wgmap_cluster.state.commands import (
@@ -38,7 +38,7 @@ def assert_is_chain(driver: Driver, *numbers: int) -> None:
     keys = [ClusterKey(row.number, row.public) for row in rows]
     assert tuple(key.number for key in keys) == numbers
     for predecessor, key, row in zip(keys, keys[1:], rows[1:], strict=False):
-        assert Link(key, row.signature).follows(predecessor)
+        assert KeyLink(key, row.signature).follows(predecessor)
     assert [row for row in rows if row.secret] == [usable_key(driver.machine.state)]
 
 

@@ -17,8 +17,8 @@ from wgmap_cluster.stream.messages import (
     BarrierDone,
     Frame,
     Lease,
-    Link,
     ResponderNote,
+    StreamLink,
     ToFollower,
     ToReplica,
     connect,
@@ -30,7 +30,7 @@ NOTE = ResponderNote({"n" * 60_000: 1})
 class Pair:
     """The replica's and the responder's ends of a connected link."""
 
-    def __init__(self, replica: Responder, responder: Link[ToReplica, ToFollower]) -> None:
+    def __init__(self, replica: Responder, responder: StreamLink[ToReplica, ToFollower]) -> None:
         self.replica = replica
         self.responder = responder
 

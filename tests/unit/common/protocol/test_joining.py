@@ -9,10 +9,10 @@ from hypothesis import strategies as st
 
 from wgmap.addresses import HostPort
 from wgmap.protocol.joining import (
-    Answer,
     Invitation,
     InvitationError,
     InvitedServer,
+    JoinAnswer,
     Request,
     Status,
     decode,
@@ -58,9 +58,11 @@ def test_text_without_the_invitation_prefix_is_rejected() -> None:
         read("hello")
 
 
-@pytest.mark.parametrize("message", [Request(b"k" * 32, "web1"), Answer(Status.JOINED, "name = 1")])
+@pytest.mark.parametrize(
+    "message", [Request(b"k" * 32, "web1"), JoinAnswer(Status.JOINED, "name = 1")]
+)
 def test_join_messages_round_trip_and_invalid_ones_raise_value_error(
-    message: Request | Answer,
+    message: Request | JoinAnswer,
 ) -> None:
     data = encode(message)
     assert data[0] >> 4 == 15, "RFC 9304: a shared extension message"

@@ -18,9 +18,9 @@ from support.builders.proofs import (
 )
 from support.builders.state_machine import prefix
 from wgmap.protocol.trust import (
+    CertificateKind,
     Credentials,
-    Kind,
-    Reason,
+    RejectionReason,
     Trust,
     UntrustedError,
     certificate_in,
@@ -42,22 +42,25 @@ def signed(*fields: object) -> bytes:
 
 
 BAD_PROOFS = {
-    "missing": (b"", Reason.UNSIGNED),
-    "other key": (trust_of("bob").prove(b"x" * 32), Reason.OTHER_KEY),
-    "other holder": (HEADER + certify("carol"), Reason.OTHER_KEY),
-    "later certificate": (HEADER + certify("bob", "10.0.0.2", serial=11), Reason.OTHER_KEY),
-    "short holder": (HEADER + certify("bob", holder=b""), Reason.OTHER_KEY),
-    "other signer": (trust_of("bob", signer=OTHER_SIGNER).prove(KEY), Reason.OTHER_SIGNER),
-    "device": (HEADER + certify("bob", kind=Kind.DEVICE), Reason.OTHER_KIND),
-    "group": (HEADER + certify("bob", kind=Kind.GROUP), Reason.OTHER_KIND),
-    "below the floor": (trust_of("bob", serial=SERIAL - 1).prove(KEY), Reason.OLD),
-    "fence": (trust_of("bob", fence="theirs").prove(KEY), Reason.FENCED),
+    "missing": (b"", RejectionReason.UNSIGNED),
+    "other key": (trust_of("bob").prove(b"x" * 32), RejectionReason.OTHER_KEY),
+    "other holder": (HEADER + certify("carol"), RejectionReason.OTHER_KEY),
+    "later certificate": (
+        HEADER + certify("bob", "10.0.0.2", serial=11),
+        RejectionReason.OTHER_KEY,
+    ),
+    "short holder": (HEADER + certify("bob", holder=b""), RejectionReason.OTHER_KEY),
+    "other signer": (trust_of("bob", signer=OTHER_SIGNER).prove(KEY), RejectionReason.OTHER_SIGNER),
+    "device": (HEADER + certify("bob", kind=CertificateKind.DEVICE), RejectionReason.OTHER_KIND),
+    "group": (HEADER + certify("bob", kind=CertificateKind.GROUP), RejectionReason.OTHER_KIND),
+    "below the floor": (trust_of("bob", serial=SERIAL - 1).prove(KEY), RejectionReason.OLD),
+    "fence": (trust_of("bob", fence="theirs").prove(KEY), RejectionReason.FENCED),
     "unknown field": (
         HEADER + signed(1, KEY, "b", [], [], "", 10, 0, [], "", 1),
-        Reason.UNREADABLE,
+        RejectionReason.UNREADABLE,
     ),
-    "unknown kind": (HEADER + signed(9, KEY, "b", []), Reason.UNREADABLE),
-    "empty prefix": (HEADER + signed(1, KEY, "b", [b""]), Reason.UNREADABLE),
+    "unknown kind": (HEADER + signed(9, KEY, "b", []), RejectionReason.UNREADABLE),
+    "empty prefix": (HEADER + signed(1, KEY, "b", [b""]), RejectionReason.UNREADABLE),
 }
 
 
@@ -88,7 +91,7 @@ def test_every_damage_of_a_proof_is_refused() -> None:
 
 
 def test_every_rejection_reason_has_a_distinct_explanation() -> None:
-    assert len({reason.explanation for reason in Reason}) == len(Reason)
+    assert len({reason.explanation for reason in RejectionReason}) == len(RejectionReason)
 
 
 def test_a_host_installs_only_a_newer_certificate_issued_to_itself() -> None:
@@ -97,7 +100,7 @@ def test_a_host_installs_only_a_newer_certificate_issued_to_itself() -> None:
     assert not bob.take(certify("bob", "10.0.0.9"))
     assert not bob.take(certify("carol", serial=11))
     assert not bob.take(certify("bob", serial=11, signer=OTHER_SIGNER))
-    assert not bob.take(certify("bob", serial=11, kind=Kind.DEVICE))
+    assert not bob.take(certify("bob", serial=11, kind=CertificateKind.DEVICE))
     assert bob.take(certify("bob", serial=11))
 
 

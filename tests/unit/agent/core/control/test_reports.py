@@ -3,7 +3,7 @@
 import random
 
 from support.core_control import EPOCH, IDENTITY
-from wgmap.protocol.assignments import Answer, Assignment, Notice, Report, decode_report
+from wgmap.protocol.assignments import Assignment, Notice, Report, ReportAnswer, decode_report
 from wgmap_agent.core.context import Context
 from wgmap_agent.core.control.records import RecordReader
 from wgmap_agent.core.control.reports import Reports
@@ -33,8 +33,8 @@ def test_a_report_is_repeated_until_it_is_recorded_and_after_a_notice() -> None:
     assert {address for address, _ in sent} == {info.control_address for info in IDENTITY.servers}
     nonce = decode_report(sent[0][1]).nonce
     server = servers.all[-1]
-    answer = Answer(nonce, b"", 1, ASSIGNED, is_recorded=True)
-    reports.on_message(10.0, server, Answer(nonce + 1, b"", 1, ASSIGNED, is_recorded=True))
+    answer = ReportAnswer(nonce, b"", 1, ASSIGNED, is_recorded=True)
+    reports.on_message(10.0, server, ReportAnswer(nonce + 1, b"", 1, ASSIGNED, is_recorded=True))
     reports.on_message(10.0, server, answer)
     assert context.effects.answers == [answer]
     sent.clear()

@@ -17,7 +17,7 @@ from wgmap.errors import UnavailableError
 from wgmap.net import udp
 from wgmap.protocol import parts
 from wgmap.protocol.dns import DNS_PORT
-from wgmap.protocol.trust import DNS_TYPE, Reason
+from wgmap.protocol.trust import DNS_TYPE, RejectionReason
 from wgmap_agent.core.control.name_queries import NameQueries
 from wgmap_agent.core.schedule import NEVER, Timers
 from wgmap_agent.gateway.runner import Runner
@@ -76,27 +76,27 @@ async def hosts(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Resolvers]:
 @pytest.mark.parametrize(
     ("record", "certificate", "reason"),
     [
-        ("bob.corp A 10.66.3.1", b"", Reason.UNSIGNED),
-        ("bob.corp A 10.66.3.1", MALLORY, Reason.OTHER_NAME),
-        ("bob.corp A 10.66.3.1", certify("bob.wgmap.", "10.66.3.1"), Reason.OTHER_NAME),
-        ("bob.corp A 10.66.2.1 10.66.3.1", BOB, Reason.UNCERTIFIED_PREFIX),
-        ("bob.corp A 10.66.8.2", BOB, Reason.UNCERTIFIED_PREFIX),
-        ("bob.corp AAAA fd66::3", BOB, Reason.UNCERTIFIED_PREFIX),
-        ("bob.corp A 10.66.3.1", certify("bob", "10.66.3.1", serial=4), Reason.OLD),
+        ("bob.corp A 10.66.3.1", b"", RejectionReason.UNSIGNED),
+        ("bob.corp A 10.66.3.1", MALLORY, RejectionReason.OTHER_NAME),
+        ("bob.corp A 10.66.3.1", certify("bob.wgmap.", "10.66.3.1"), RejectionReason.OTHER_NAME),
+        ("bob.corp A 10.66.2.1 10.66.3.1", BOB, RejectionReason.UNCERTIFIED_PREFIX),
+        ("bob.corp A 10.66.8.2", BOB, RejectionReason.UNCERTIFIED_PREFIX),
+        ("bob.corp AAAA fd66::3", BOB, RejectionReason.UNCERTIFIED_PREFIX),
+        ("bob.corp A 10.66.3.1", certify("bob", "10.66.3.1", serial=4), RejectionReason.OLD),
         (
             "bob.corp A 10.66.3.1",
             certify("bob", "10.66.3.1", signer=OTHER_SIGNER),
-            Reason.OTHER_SIGNER,
+            RejectionReason.OTHER_SIGNER,
         ),
-        ("1.3.66.10.in-addr.arpa PTR bob.wgmap.", BOB, Reason.UNCERTIFIED_PREFIX),
-        ("1.3.66.10.in-addr.arpa PTR bob.wgmap.", MALLORY, Reason.OTHER_NAME),
-        ("1.3.66.10.in-addr.arpa PTR mallory.example.", MALLORY, Reason.OTHER_NAME),
-        ("_ipp._tcp.corp PTR mallory.wgmap.", MALLORY, Reason.OTHER_NAME),
+        ("1.3.66.10.in-addr.arpa PTR bob.wgmap.", BOB, RejectionReason.UNCERTIFIED_PREFIX),
+        ("1.3.66.10.in-addr.arpa PTR bob.wgmap.", MALLORY, RejectionReason.OTHER_NAME),
+        ("1.3.66.10.in-addr.arpa PTR mallory.example.", MALLORY, RejectionReason.OTHER_NAME),
+        ("_ipp._tcp.corp PTR mallory.wgmap.", MALLORY, RejectionReason.OTHER_NAME),
     ],
     ids=lambda value: "" if isinstance(value, bytes) else None,
 )
 async def test_a_forged_dns_answer_becomes_servfail_for_a_signed_host_and_its_devices(
-    hosts: Resolvers, record: str, certificate: bytes, reason: Reason
+    hosts: Resolvers, record: str, certificate: bytes, reason: RejectionReason
 ) -> None:
     query = hosts.prepare(record, certificate)
     for asker in (None, PHONE):

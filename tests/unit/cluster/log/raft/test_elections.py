@@ -15,7 +15,7 @@ from wgmap_cluster.log.raft.messages import (
 )
 from wgmap_cluster.log.raft.settings import Settings
 from wgmap_cluster.log.raft.transfer import BRIDGE_TIMEOUT_S
-from wgmap_cluster.log.voters import RefusedError
+from wgmap_cluster.log.voters import VoterChangeError
 
 
 def test_servers_elect_one_leader_by_themselves() -> None:
@@ -191,9 +191,9 @@ def test_a_leadership_transfer_to_a_lagging_follower_is_refused() -> None:
     leader = rig.elect("a")
     rig.isolate("c")
     rig.run(0.2, "ab")
-    with pytest.raises(RefusedError, match="c is not connected or lags far behind"):
+    with pytest.raises(VoterChangeError, match="c is not connected or lags far behind"):
         leader.transfer.begin("c")
-    with pytest.raises(RefusedError, match="not the leader; the leader is a"):
+    with pytest.raises(VoterChangeError, match="not the leader; the leader is a"):
         rig.nodes["b"].transfer.begin("a")
 
 

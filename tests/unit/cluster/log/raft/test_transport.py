@@ -15,7 +15,7 @@ from support.builders.log_cluster import ListMachine
 from support.builders.raft_cluster import Cluster, loopback_members
 from support.waiting import TIMEOUT_S, eventually
 from wgmap_cluster.log.raft.log import RaftLog
-from wgmap_cluster.log.raft.messages import Note, encode
+from wgmap_cluster.log.raft.messages import PublishedNote, encode
 from wgmap_cluster.log.raft.transport import MeshTransport
 
 
@@ -24,7 +24,9 @@ async def test_a_large_frame_directly_after_the_hello_is_accepted(tmp_path: Path
     other, own = loopback_members(2)
     hello = msgpack.packb(["wgmap-raft", [2, 2], other.name, own.name, bytes(8)])
     note = b"x" * 4000
-    frames = [len(data).to_bytes(4, "little") + data for data in (hello, encode(Note(note)))]
+    frames = [
+        len(data).to_bytes(4, "little") + data for data in (hello, encode(PublishedNote(note)))
+    ]
     writers: list[asyncio.StreamWriter] = []
 
     async def greet(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
