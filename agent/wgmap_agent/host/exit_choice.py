@@ -11,7 +11,7 @@ from math import inf
 from typing import NoReturn
 
 from wgmap.clock import now
-from wgmap.daemon.log import Log
+from wgmap.daemon.log import Logger
 from wgmap.errors import ConfigError, NotFoundError, UnavailableError, WgmapError
 from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.prefixes import is_within
@@ -19,7 +19,7 @@ from wgmap_agent.core.types import ExitChoice, ExitState, ExitStatus
 from wgmap_agent.host import desired
 from wgmap_agent.host.firewall import exit_guard
 from wgmap_agent.host.kernel import open_kernel
-from wgmap_agent.host.loop import End, Loop
+from wgmap_agent.host.loop import EndReason, Loop
 from wgmap_agent.host.store import EXIT_NODE, Store
 
 POLL_S = 0.05  # while a command waits for its effect
@@ -28,7 +28,7 @@ CHECK_S = 1.0  # between two checks of the exit's state, which send nothing
 RETRY_S = 10.0  # between two queries for the name while the exit does not work
 REFRESH_S = 300.0  # the same while it works
 
-log = Log("agent.exit")
+log = Logger("agent.exit")
 
 
 async def guard(config: AgentConfig, *, keeps_existing: bool = False) -> bool:
@@ -127,7 +127,7 @@ class ExitChooser:
             with suppress(UnavailableError):  # between two loops
                 loop = self._running()
                 if loop.agent.identity.exit_node != choice:
-                    loop.end(End.RELOADED)
+                    loop.end(EndReason.RELOADED)
                 elif loop.is_applied:
                     return
             await asyncio.sleep(POLL_S)

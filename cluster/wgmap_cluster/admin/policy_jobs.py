@@ -3,7 +3,7 @@
 Tenants write their own policies, and one can be made to take much time or memory. So this work runs
 outside the admin process, where it can be limited.
 
-The child reads a job from stdin, sets its own CPU and memory limits, and writes an ``Answer``. A
+The child reads a job from stdin, sets its own CPU and memory limits, and writes a ``JobResult``. A
 policy is passed as the bytes of ``Document.encode``. Every job loads this module's imports again,
 so they are few.
 """
@@ -26,7 +26,7 @@ from wgmap.internet import DEFAULT_ROUTES
 from wgmap.protocol.grants import Service
 from wgmap_cluster.policy import file
 from wgmap_cluster.policy.access import Access, Flow, Party
-from wgmap_cluster.policy.ends import End
+from wgmap_cluster.policy.ends import PeerEnd
 from wgmap_cluster.policy.explain import Explanation, explain
 from wgmap_cluster.policy.rules import OWN, Document
 from wgmap_cluster.state.peer_spec import PeerSpec
@@ -43,7 +43,7 @@ class Allowance(NamedTuple):
     nice: int = 0  # added to that of the admin process
 
 
-class Answer(Struct):
+class JobResult(Struct):
     """The encoded result of a job, or the text of its ConfigError."""
 
     result: bytes = b""
@@ -54,7 +54,7 @@ class Answer(Struct):
 class Subject(NamedTuple):
     """A connection's source or destination, with only the peer's settings that ACL rules test.
 
-    It replaces an ``End``, so that no secret reaches the child process.
+    It replaces a ``PeerEnd``, so that no secret reaches the child process.
     """
 
     name: str
@@ -64,14 +64,14 @@ class Subject(NamedTuple):
     address: PackedPrefix
 
     @classmethod
-    def of(cls, end: End) -> Self:
+    def of(cls, end: PeerEnd) -> Self:
         """Reduce a connection's source or destination to the settings that ACL rules test."""
         return cls(end.name, end.spec.prefixes, end.spec.tags, end.spec.is_exit, end.address)
 
-    def end(self) -> End:
-        """Convert this back to an ``End``: a connection's source or destination for the ACL."""
+    def end(self) -> PeerEnd:
+        """Convert this back to a ``PeerEnd``: a connection's source or destination for the ACL."""
         spec = PeerSpec(self.prefixes, tags=self.tags, is_exit=self.is_exit)
-        return End(self.name, spec, self.address)
+        return PeerEnd(self.name, spec, self.address)
 
 
 class LossView(TypedDict):
@@ -185,12 +185,12 @@ def _is_kept(flow: Flow, kept: tuple[Flow, ...]) -> bool:
     return False
 
 
-def answer(job: Job) -> Answer:
+def answer(job: Job) -> JobResult:
     """Run a job in this process."""
     try:
-        return Answer(result=msgspec.msgpack.encode(job.run()))
+        return JobResult(result=msgspec.msgpack.encode(job.run()))
     except ConfigError as error:
-        return Answer(error=str(error))
+        return JobResult(error=str(error))
 
 
 def main() -> None:

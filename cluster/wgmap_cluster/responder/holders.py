@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from math import inf
 
 from wgmap.identifiers import NO_PEER, PeerNumber
-from wgmap.limits.token_bucket import RateLimiter
+from wgmap.limits.token_bucket import Rate, RateLimiter
 from wgmap.lisp.messages import LISP_PORT
 from wgmap.protocol.holding import (
     HEARTBEAT_S,
@@ -32,7 +32,7 @@ from wgmap.protocol.holding import (
     decode_heartbeat,
     encode,
 )
-from wgmap_cluster.responder.actions import UNAWAITED, Action, RefusedError, Send
+from wgmap_cluster.responder.actions import UNAWAITED, Action, RejectedError, Send
 from wgmap_cluster.responder.log_gate import LogGate
 from wgmap_cluster.responder.stream_consumer import Effects, StreamConsumer
 from wgmap_cluster.responder.tables import format_control_address
@@ -42,7 +42,7 @@ from wgmap_cluster.state.holding import held_version
 from wgmap_cluster.state.rows import Peer
 from wgmap_cluster.stream.messages import Propose
 
-CLAIM_RATE = (1.0, 20)  # the claims and resignations of one member: per second, and burst
+CLAIM_RATE = Rate(per_s=1.0, burst=20)  # the claims and resignations of one member
 
 
 @dataclass(slots=True)
@@ -66,20 +66,20 @@ class Holders:
         self._gate = gate
         self._counters = counters
         self._watches: dict[PeerNumber, _Watch] = {}  # by group
-        self._claim_limit = RateLimiter(*CLAIM_RATE)
+        self._claim_limit = RateLimiter(CLAIM_RATE)
 
     def serve(self, member: Peer, data: bytes, now: float) -> Iterator[Action]:
         """Answer a group member's heartbeat, and propose it as the holder if it may claim that.
 
-        Raises RefusedError.
+        Raises RejectedError.
         """
         try:
             heartbeat = decode_heartbeat(data)
         except ValueError as error:
-            raise RefusedError("malformed") from error
+            raise RejectedError("malformed") from error
         group = self._consumer.tables.group_of(member)
         if group is None:
-            raise RefusedError("not_owner", f"{member.name} is no member of a group")
+            raise RejectedError("not_owner", f"{member.name} is no member of a group")
         watch = self._watch(group, now)
         was_free = watch.holder_ready_at == -inf
         self._record(watch, member, now, is_ready=heartbeat.is_ready)

@@ -11,7 +11,7 @@ from support.builders.state_machine import prefix
 from support.core_control import SERVERS
 from wgmap.addresses import IPNetwork
 from wgmap.identifiers import DEFAULT_TENANT, PackedPrefix, PeerId
-from wgmap.protocol.assignments import Answer, Assignment
+from wgmap.protocol.assignments import Assignment, ReportAnswer
 from wgmap.protocol.trust import Trust
 from wgmap_agent.assignment.assignments import Assignments, Outcome
 from wgmap_agent.config import Files
@@ -62,7 +62,7 @@ class AssignedHost:
         truth = Assignment(
             "web1", DEFAULT_TENANT, PeerId(1), False, packed(ADDRESS), packed(*OVERLAY), ""
         )
-        answer = Answer(0, b"", 1, replace(truth, **changes), is_recorded=False)
+        answer = ReportAnswer(0, b"", 1, replace(truth, **changes), is_recorded=False)
         outcome = self.assignments.on_answer(0.0, answer, self.core, local, may_be_exit=False)
         assert outcome is not None
         [self.group] = self.core.set_role.call_args.args

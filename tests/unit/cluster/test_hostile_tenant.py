@@ -27,6 +27,7 @@ from support.builders.state_machine import (
 from support.builders.tls_api import issue, opening
 from support.fakes.responder import map_register
 from wgmap.identifiers import DEFAULT_TENANT, NO_PEER, PeerNumber, TenantId
+from wgmap.limits.token_bucket import Rate
 from wgmap.protocol import assignments
 from wgmap.protocol.joining import Request, encode
 from wgmap_cluster.admin import metrics
@@ -36,7 +37,7 @@ from wgmap_cluster.policy import file
 from wgmap_cluster.policy.access import Access
 from wgmap_cluster.replica import expiry
 from wgmap_cluster.responder import joining, lookups, registrations, reports
-from wgmap_cluster.responder.actions import RefusedError
+from wgmap_cluster.responder.actions import RejectedError
 from wgmap_cluster.responder.shares import Quota
 from wgmap_cluster.responder.subscriptions import Subscriptions
 from wgmap_cluster.runtime import rate_limit
@@ -160,7 +161,7 @@ def test_many_senders_cannot_block_the_refreshes_of_another_tenant(
     refreshes = lookups.Refreshes(network.service.consumer, 1.0, Counter())
     for address in itertools.islice(itertools.cycle(HOSTILE_TUNNELS), lookups.TENANT_REFRESHES):
         refreshes.add(b"", (address, 4342), HOSTILE, 0.0)
-    with pytest.raises(RefusedError):
+    with pytest.raises(RejectedError):
         refreshes.add(b"", (HOSTILE_TUNNELS[0], 4342), HOSTILE, 0.0)
     refreshes.add(b"", (VICTIM_TUNNEL, 4342), VICTIM, 0.0)
     assert len(refreshes) == lookups.TENANT_REFRESHES + 1
@@ -376,7 +377,7 @@ async def test_many_groups_without_a_holder_do_not_hide_one_of_another_tenant(
 async def test_a_tenant_cannot_use_up_the_numbers_of_revocations(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(revocations, "TENANT_RATE", (0.001, 1))
+    monkeypatch.setattr(revocations, "TENANT_RATE", Rate(per_s=0.001, burst=1))
     async with opening(tmp_path) as opened:
         await opened.cluster.apply(set_tenant(HOSTILE))
         await opened.cluster.apply(enrol("cpe", 77, "10.66.0.1/32", tenant=HOSTILE))

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 from wgmap.addresses import IPNetwork
-from wgmap.daemon.log import Log
+from wgmap.daemon.log import Logger
 from wgmap.net import conntrack, sysctl, tcp_sockets
 from wgmap.net.conntrack import Connection
 from wgmap.net.errors import NetworkError
@@ -22,7 +22,7 @@ MIDWAY = 122
 # The filter picks further connections up at their next segment.
 MAX_ACCEPTED = 4_096
 
-log = Log("agent")
+log = Logger("agent")
 
 
 def adopt(overlay: Collection[IPNetwork], pools: Collection[IPNetwork]) -> None:
@@ -66,11 +66,11 @@ class _Sockets(NamedTuple):
 def _read_sockets(overlay: Collection[IPNetwork]) -> _Sockets:
     low, high = map(int, sysctl.read("net", "ipv4", "ip_local_port_range").split())
     sockets = list(tcp_sockets.read())
-    services = {each.near.port for each in sockets if each.state is tcp_sockets.State.LISTEN}
+    services = {each.near.port for each in sockets if each.state is tcp_sockets.TcpState.LISTEN}
     opened = []
     accepted = []
     for near, far, state in sockets:
-        if state is tcp_sockets.State.LISTEN or _ends_in(Connection(near, far), overlay) < 2:
+        if state is tcp_sockets.TcpState.LISTEN or _ends_in(Connection(near, far), overlay) < 2:
             continue
         if low <= near.port <= high and near.port not in services:
             opened.append(Connection(near, far))

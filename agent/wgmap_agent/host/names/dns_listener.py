@@ -27,12 +27,12 @@ from dns.message import Message
 
 from wgmap.addresses import Endpoint, IPAddress
 from wgmap.clock import now
-from wgmap.daemon.log import Log
+from wgmap.daemon.log import Logger
 from wgmap.daemon.stream_server import StreamServer
-from wgmap.limits.token_bucket import RateLimiter
+from wgmap.limits.token_bucket import Rate, RateLimiter
 from wgmap.net import rawport, socket_filter, udp
 from wgmap.net.errors import named_errors
-from wgmap.net.nftables.meters import USERS, Meters, Rate, Reserve, Senders, addresses
+from wgmap.net.nftables.meters import USERS, Meters, PacketRate, Reserve, Senders, addresses
 from wgmap.net.nftables.syntax import (
     FAMILIES,
     base_chain,
@@ -62,10 +62,10 @@ CONTAINER_MARK = 0x77676E73  # of packets from containers; arbitrary, and set af
 LENGTH_BYTES = 2  # before each message over TCP (RFC 1035, section 4.2.2)
 _UDP_GRO = 104  # udp(7)
 _LITERAL_NAME = re.compile("[A-Za-z0-9_.=+-]+")  # names of interfaces that nft takes literally
-Answer: TypeAlias = Callable[[Message], Awaitable[Message]]
+QueryHandler: TypeAlias = Callable[[Message], Awaitable[Message]]
 Restriction: TypeAlias = Callable[[socket.socket], None]
 
-log = Log("agent.names")
+log = Logger("agent.names")
 
 
 def host_addresses(config: AgentConfig) -> list[IPAddress]:
@@ -153,10 +153,10 @@ def _user_chains(port: int) -> str:
 
 def _share_chains(name: str, clients: Sequence[Senders]) -> str:
     """Return the chains that drop a client's DNS queries above its rate limit."""
-    each = Rate(PACKETS_PER_CLIENT, PACKETS_PER_CLIENT)
+    each = PacketRate(PACKETS_PER_CLIENT, PACKETS_PER_CLIENT)
     reserve = Reserve(
-        quiet=Rate(QUIET_PACKETS_PER_S, QUIET_PACKETS_PER_S),
-        busy=Rate(BUSY_PACKETS_PER_S, BUSY_PACKETS_PER_S),
+        quiet=PacketRate(QUIET_PACKETS_PER_S, QUIET_PACKETS_PER_S),
+        busy=PacketRate(BUSY_PACKETS_PER_S, BUSY_PACKETS_PER_S),
     )
     meters = Meters()
     limits = meters.limit(name, clients, each=each, reserve=reserve)
@@ -245,7 +245,7 @@ class DnsSockets(ABC):
 class Listener(DnsSockets):
     """Answers DNS for programs or containers at one address. Invalid queries get no reply."""
 
-    def __init__(self, address: IPAddress, port: int, answer: Answer) -> None:
+    def __init__(self, address: IPAddress, port: int, answer: QueryHandler) -> None:
         """Prepare a rate-limited DNS server at an address and port, without opening sockets yet.
 
         ``answer`` returns the reply to a query, or raises DNSException or ValueError.
@@ -256,7 +256,7 @@ class Listener(DnsSockets):
             restrict = partial(socket_filter.bind_to_interface, interface="lo")
         super().__init__(Endpoint(address, port), restrict, MAX_CONNECTIONS)
         self._answer = answer
-        self._limit = RateLimiter(MAX_QUERIES_PER_S, MAX_QUERIES_PER_S)
+        self._limit = RateLimiter(Rate(per_s=MAX_QUERIES_PER_S, burst=MAX_QUERIES_PER_S))
 
     def _open_senders(self, stack: AsyncExitStack, datagrams: socket.socket) -> None:
         # The chains count a batch of datagrams (UDP_SEGMENT) as one packet, so it must stay one.

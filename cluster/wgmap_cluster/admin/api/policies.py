@@ -17,7 +17,7 @@ from wgmap.config import NameField, Section
 from wgmap.errors import ConfigError, NotFoundError, UnavailableError
 from wgmap.identifiers import TenantId
 from wgmap.internet import is_public
-from wgmap.limits.token_bucket import RateLimiter
+from wgmap.limits.token_bucket import Rate, RateLimiter
 from wgmap.protocol.grants import Service
 from wgmap_cluster.admin import policy_diff
 from wgmap_cluster.admin.api.caller import ROOT, Caller
@@ -26,14 +26,14 @@ from wgmap_cluster.admin.api.executor import Execute, require_complete
 from wgmap_cluster.admin.api.fields import TenantRef
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.api.tags import TagChange
-from wgmap_cluster.admin.metering import Meter
+from wgmap_cluster.admin.metering import CpuMeter
 from wgmap_cluster.admin.policy_child import PolicyChildren
 from wgmap_cluster.admin.policy_diff import RuleChanges
 from wgmap_cluster.admin.policy_jobs import Compared, Explain, LossView, Parse, Subject
 from wgmap_cluster.admin.responders import Responders
 from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.policy import file
-from wgmap_cluster.policy.ends import End, peer_with
+from wgmap_cluster.policy.ends import PeerEnd, peer_with
 from wgmap_cluster.policy.explain import Explanation
 from wgmap_cluster.policy.rules import Document, RuleSet
 from wgmap_cluster.state import policies, prefixes
@@ -44,7 +44,7 @@ from wgmap_cluster.state.rows import MAX_POLICY_CHUNKS, POLICY_CHUNK_BYTES, Peer
 from wgmap_cluster.stream.notes import ClusterTime
 
 MAX_BODY_BYTES = 2 * file.OPERATOR_LIMITS.text_bytes  # JSON escapes quotes and line ends.
-TENANT_RATE = (0.5, 20)  # comparisons and changes per second, and burst, at each server
+TENANT_RATE = Rate(per_s=0.5, burst=20)  # comparisons and changes, at each server
 MAX_SUMMARY = 256  # characters in the audit trail
 EndName: TypeAlias = Annotated[
     str, Field(max_length=63, description="The name of a peer, or an overlay address.")
@@ -130,7 +130,7 @@ class Policies:
         log: OperatorsLog,
         execute: Execute,
         confirmations: Confirmations,
-        meter: Meter,
+        meter: CpuMeter,
         responders: Responders,
     ) -> None:
         self._machine = machine
@@ -139,7 +139,7 @@ class Policies:
         self._execute = execute
         self._confirmations = confirmations
         self._children = PolicyChildren(meter)
-        self._tenant_limit = RateLimiter(*TENANT_RATE)
+        self._tenant_limit = RateLimiter(TENANT_RATE)
         self._busy_tenants: set[TenantId | None] = set()
 
     def routes(self) -> list[Route]:
@@ -383,7 +383,7 @@ class Policies:
         content = self._content(tenant)
         return None if content is None else _decode(content)
 
-    def _find_exit(self, tenant: TenantId, name: str, destination: str) -> End:
+    def _find_exit(self, tenant: TenantId, name: str, destination: str) -> PeerEnd:
         """Return the destination of an ACL check: a public address behind the named exit node.
 
         Raises NotFoundError or ConfigError.
@@ -396,16 +396,16 @@ class Policies:
             raise ConfigError(f"an exit forwards only to public addresses, not to {destination!r}")
         return end._replace(address=host(address.packed))
 
-    def _find_end(self, tenant: TenantId, given: str) -> End:
+    def _find_end(self, tenant: TenantId, given: str) -> PeerEnd:
         """Return the peer with a name, or the one that has an address. Raises NotFoundError."""
         state = self._machine.state
         peer = state.peer(given, tenant)
         if peer is not None and not peer.revoked:
-            return End.of(state, peer)
+            return PeerEnd.of(state, peer)
         if literal := literal_address(given):
             address = host(literal.packed)
             if owner := peer_with(state, (tenant, address)):
-                return End.of(state, owner, address)
+                return PeerEnd.of(state, owner, address)
         label = state.tenant_label(tenant)
         raise NotFoundError(f"no peer of tenant {label} has the name or address {given!r}")
 

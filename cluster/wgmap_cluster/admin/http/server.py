@@ -15,9 +15,9 @@ from aiohttp.typedefs import Handler
 
 from wgmap.clock import now
 from wgmap.daemon import tcp_listener
-from wgmap.daemon.log import Log
+from wgmap.daemon.log import Logger
 from wgmap.errors import ConfigError
-from wgmap.limits.token_bucket import RateLimiter
+from wgmap.limits.token_bucket import Rate, RateLimiter
 from wgmap.net import unix
 from wgmap_cluster.admin.api.caller import Caller
 from wgmap_cluster.admin.api.root import AdminApi
@@ -31,14 +31,15 @@ from wgmap_cluster.admin.oidc.provider import Provider
 from wgmap_cluster.admin.ports import Port
 from wgmap_cluster.admin.tokens import ROLE_HEADER, ROLES
 from wgmap_cluster.config import AdminSection
-from wgmap_cluster.listeners.certificates import Certificate
+from wgmap_cluster.listeners.certificates import TlsCertificate
 
 SHUTDOWN_S = 3.0
 KEEPALIVE_S = 15.0  # of a connection without requests
 MAX_HEADER_BYTES = len("Authorization: Bearer \r\n") + MAX_ID_TOKEN_BYTES  # of one header
-LOGGED_LINES = (0.1, 100)  # per second and burst
-_HTTP_ERRORS = RateLimiter(0.1, 10)  # log lines; any client can cause errors inside aiohttp
-_LOG = Log("admin")
+LOGGED_LINES = Rate(per_s=0.1, burst=100)
+# Limits log lines, because any client can cause errors inside aiohttp.
+_HTTP_ERRORS = RateLimiter(Rate(per_s=0.1, burst=10))
+_LOG = Logger("admin")
 
 
 def _is_server_fault(record: logging.LogRecord) -> bool:
@@ -66,9 +67,9 @@ class AdminServer:
         self._api = api
         self._routes = api.routes()
         self._path = path
-        self._tcp: tuple[Certificate, Port] | None = None
+        self._tcp: tuple[TlsCertificate, Port] | None = None
         if tcp is not None and tcp.listen is not None and tcp.certificate is not None:
-            self._tcp = Certificate(tcp.certificate, tcp.tls), Port("admin.listen", tcp.listen)
+            self._tcp = TlsCertificate(tcp.certificate, tcp.tls), Port("admin.listen", tcp.listen)
         self._provider = Provider(tcp.oidc) if tcp and tcp.oidc else None
         self._cleanup = AsyncExitStack()  # stops everything in the reverse order of starting
 
@@ -98,7 +99,7 @@ class AdminServer:
         """Stop, and wait up to SHUTDOWN_S for each listener's running requests. Idempotent."""
         await self._cleanup.aclose()
 
-    async def _open_tcp(self, cleanup: AsyncExitStack, tls: Certificate, port: Port) -> None:
+    async def _open_tcp(self, cleanup: AsyncExitStack, tls: TlsCertificate, port: Port) -> None:
         cleanup.callback(port.close)
         self._api.status.watch(port)
         connections = Connections(self._api.machine, self._api.meter, self._api.time)
@@ -138,7 +139,7 @@ def make_app(routes: Iterable[Route], api: AdminApi, guard: Guard | None = None)
     app = web.Application(middlewares=[problems, authenticate])
     app[SERVER] = api.name
     app[TIME] = api.time
-    app[LOG_LIMIT] = RateLimiter(*LOGGED_LINES)
+    app[LOG_LIMIT] = RateLimiter(LOGGED_LINES)
     # Unlike add_get and add_routes, add_route adds no HEAD: only the listed routes are served.
     for route in routes:
         app.router.add_route(route.method, route.path, make_handler(route, api.barrier))

@@ -13,6 +13,7 @@ from support.builders.state_machine import Driver, enrol, key, set_tenant
 from support.builders.tls_api import Opened, issue, opening
 from wgmap.identifiers import TenantId
 from wgmap.limits import token_bucket
+from wgmap.limits.token_bucket import Rate
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin import fleet, metering
 from wgmap_cluster.admin.api import paging
@@ -20,8 +21,9 @@ from wgmap_cluster.admin.api.caller import Caller
 from wgmap_cluster.admin.api.fleet import FleetSummary
 from wgmap_cluster.admin.fleet import ALL, Fleet
 from wgmap_cluster.admin.http import auth, connections, routing
-from wgmap_cluster.admin.metering import Meter
+from wgmap_cluster.admin.metering import CpuMeter
 from wgmap_cluster.runtime import rate_limit
+from wgmap_cluster.runtime.rate_limit import cpu_rate
 from wgmap_cluster.state.rows import Role
 from wgmap_cluster.stream import log_share
 
@@ -39,7 +41,7 @@ def stopped_clocks(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 async def opened(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Opened]:
-    monkeypatch.setattr(auth, "TENANT_REQUESTS", (1.0, REQUESTS))
+    monkeypatch.setattr(auth, "TENANT_REQUESTS", Rate(per_s=1.0, burst=REQUESTS))
     async with opening(tmp_path) as made:
         for name, tenant in (("first", HOSTILE), ("second", HOSTILE), ("victim", VICTIM)):
             await made.cluster.apply(set_tenant(tenant))
@@ -58,7 +60,7 @@ async def work(steps: list[str], letter: str, length: int) -> None:
 
 
 async def test_all_requests_and_tasks_of_a_tenant_share_one_time_slice_per_round() -> None:
-    meter = Meter()
+    meter = CpuMeter()
     steps: list[str] = []
     await asyncio.gather(
         *(meter.run(HOSTILE, work(steps, "h", 5)) for _ in range(10)),
@@ -77,8 +79,8 @@ async def test_a_tenant_over_its_cpu_quota_has_its_running_requests_paused(
     steps: list[str] = []
     monkeypatch.setattr(token_bucket, "MAX_DEBT_S", 1e6)
     monkeypatch.setattr(rate_limit, "thread_time", lambda: 1000.0 * steps.count("h"))
-    monkeypatch.setattr(metering, "TOTAL_CPU", (1.0, 1e6))
-    meter = Meter()
+    monkeypatch.setattr(metering, "TOTAL_CPU", cpu_rate(share=1.0, burst_s=1e6))
+    meter = CpuMeter()
     hostile = asyncio.gather(*(meter.run(HOSTILE, work(steps, "h", 5)) for _ in range(10)))
     await meter.run(VICTIM, work(steps, "v", 10))
     assert steps.count("h") == 1
@@ -158,7 +160,7 @@ async def test_only_an_operator_may_send_a_huge_body(opened: Opened) -> None:
 async def test_queries_to_the_responders_are_rate_limited_per_tenant(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(log_share, "TENANT_RATE", (0.001, 100))
+    monkeypatch.setattr(log_share, "TENANT_RATE", Rate(per_s=0.001, burst=100))
     async with opening(tmp_path) as opened:
         tokens = {}
         for tenant in (HOSTILE, VICTIM):

@@ -17,6 +17,7 @@ from support.builders.admin_cluster import Ended, serving, wgmap
 from support.builders.tls_api import Opened, opening
 from wgmap.errors import ConfigError, ExitCode
 from wgmap.identifiers import TenantId
+from wgmap.limits.token_bucket import Rate
 from wgmap.protocol import trust
 from wgmap.protocol.shared_gateways import (
     SEATS,
@@ -132,7 +133,7 @@ class Isp:
 
 @pytest.fixture
 async def isp(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Isp]:
-    monkeypatch.setattr(auth, "REQUESTS", (1.0, 10_000))
+    monkeypatch.setattr(auth, "REQUESTS", Rate(per_s=1.0, burst=10_000))
     async with opening(tmp_path) as opened:
         isp = Isp(opened, {})
         await isp.run(f"gateway add edge --address 192.0.2.100 --key {SECRET.public}")
@@ -633,7 +634,7 @@ async def test_a_members_next_subject_key_cannot_be_derived_from_its_control_key
     control_key = PrivateKey.parse(made[CONTROL_KEY]).reveal()  # A server has made it.
     secret = bytes(32)
     public = trust.public_key(secret)
-    forged = trust.sign(secret, trust.Certificate(trust.Kind.HOST, public, "thief", ()))
+    forged = trust.sign(secret, trust.Certificate(trust.CertificateKind.HOST, public, "thief", ()))
     thief = trust.Trust(trust.Credentials(public, secret, forged), control_key)
     member = trust.Trust(trust.Credentials.read(made[TRUST]), control_key)
     assert trust.own_key_in(thief.prove(KEY)) != trust.own_key_in(member.prove(KEY))
