@@ -127,6 +127,8 @@ def _describe_type(info: FieldInfo) -> str:
 
 
 def _type_name(annotation: object) -> str:
+    if isinstance(annotation, typing.NewType):
+        annotation = annotation.__supertype__
     origin = typing.get_origin(annotation)
     if origin is typing.Annotated:
         return _type_name(typing.get_args(annotation)[0])
@@ -141,8 +143,6 @@ def _type_name(annotation: object) -> str:
         if {"address", "prefix"} & set(names):
             names = [name for name in names if not name.startswith("IPv6")]
         return " or ".join(filter(None, names))
-    if isinstance(annotation, typing.NewType):
-        return _type_name(annotation.__supertype__)
     return TYPE_NAMES[annotation]
 
 

@@ -6,8 +6,8 @@ which prefixes cover a given one, to find its owner, and which lie inside it, to
 Neither search may take longer because a tenant has many prefixes, or prefixes of many lengths.
 
 **The idea.** There is one index for each direction. ``Networks`` is a trie, and leads to the wider
-prefixes. A sorted list, which ``State`` keeps, leads to the narrower ones. A prefix is bytes, first
-its length and then its address. ``sort_key`` moves the length to the end, so that all subnets of a
+prefixes. A sorted list, which ``State`` keeps, leads to the narrower ones. A ``PackedPrefix`` has
+its length before its address. ``sort_key`` moves the length to the end, so that all subnets of a
 prefix directly follow it in the list.
 
 **An example.** A tenant has four prefixes::
