@@ -13,7 +13,7 @@ from ipaddress import ip_address
 from math import inf
 
 from wgmap.clock import now
-from wgmap.net.socket_filter import IF_EQUAL, RETURN, attach_filter
+from wgmap.net.socket_filter import IF_EQUAL, RETURN, Instruction, Label, attach_filter
 from wgmap_chaos.history.records import RepeatedHandshake
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.namespace import socket_in
@@ -30,11 +30,13 @@ _TIMEVAL = struct.Struct("ll")
 _LOAD_LENGTH = 0x80  # BPF_LD | BPF_W | BPF_LEN
 _UDP_BYTES = 8 + INITIATION_BYTES
 _HAS_ITS_LENGTH = (
-    (_LOAD_LENGTH, 0, 0, 0),
-    (IF_EQUAL, 1, 0, 20 + _UDP_BYTES),  # with the header of IPv4
-    (IF_EQUAL, 0, 1, 40 + _UDP_BYTES),  # or of IPv6
-    (RETURN, 0, 0, 40 + _UDP_BYTES),
-    (RETURN, 0, 0, 0),
+    Instruction(_LOAD_LENGTH),
+    Instruction(IF_EQUAL, 20 + _UDP_BYTES, if_true="accept"),  # with the header of IPv4
+    Instruction(IF_EQUAL, 40 + _UDP_BYTES, if_false="drop"),  # or of IPv6
+    Label("accept"),
+    Instruction(RETURN, 40 + _UDP_BYTES),
+    Label("drop"),
+    Instruction(RETURN, 0),
 )
 
 

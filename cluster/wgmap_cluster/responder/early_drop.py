@@ -29,6 +29,8 @@ from wgmap.net.socket_filter import (
     RETURN,
     SHIFT_RIGHT,
     Instruction,
+    Label,
+    Program,
     replace_program,
 )
 
@@ -61,19 +63,20 @@ def next_part(passed: float, served: int, late: int) -> float:
     return min(1.0, max(MIN_PASSED, passed * READ_PER_SERVED * served_part))
 
 
-def program(passed: float) -> list[Instruction]:
+def program(passed: float) -> Program:
     """Return a BPF filter that accepts this fraction of contact lookups, and all other packets."""
     if passed >= 1:
-        return list(ACCEPT)
+        return ACCEPT
     return [
-        (LOAD_BYTE, 0, 0, _UDP_HEADER_BYTES),
-        (SHIFT_RIGHT, 0, 0, 4),
-        (IF_EQUAL, 0, 5, TYPE_MAP_REQUEST),
-        (LOAD_BYTE, 0, 0, _UDP_HEADER_BYTES + _NONCE_OFFSET),
-        (IF_ANY_BIT, 0, 3, NOTIFIES >> 56),
-        (LOAD_WORD, 0, 0, RANDOM_WORD),
-        (IF_AT_LEAST, 0, 1, int(passed * 2**32)),
-        (RETURN, 0, 0, 0),
+        Instruction(LOAD_BYTE, _UDP_HEADER_BYTES),
+        Instruction(SHIFT_RIGHT, 4),
+        Instruction(IF_EQUAL, TYPE_MAP_REQUEST, if_false="accept"),
+        Instruction(LOAD_BYTE, _UDP_HEADER_BYTES + _NONCE_OFFSET),
+        Instruction(IF_ANY_BIT, NOTIFIES >> 56, if_false="accept"),
+        Instruction(LOAD_WORD, RANDOM_WORD),
+        Instruction(IF_AT_LEAST, int(passed * 2**32), if_false="accept"),
+        Instruction(RETURN, 0),
+        Label("accept"),
         *ACCEPT,
     ]
 

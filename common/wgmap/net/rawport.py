@@ -15,7 +15,15 @@ from wgmap.addresses import Endpoint, IPAddress
 from wgmap.checksum import transport_checksum
 from wgmap.net.buffers import set_receive_buffer
 from wgmap.net.received import Received
-from wgmap.net.socket_filter import IF_EQUAL, RETURN, Instruction, attach_filter, bind_to_interface
+from wgmap.net.socket_filter import (
+    IF_EQUAL,
+    RETURN,
+    Instruction,
+    Label,
+    Program,
+    attach_filter,
+    bind_to_interface,
+)
 
 _MAX_DATAGRAM = 65535
 _UDP_HEADER = struct.Struct("!HHHH")  # RFC 768: source port, destination port, length, checksum
@@ -35,8 +43,8 @@ _ANCILLARY_BYTES = 64  # enough for an IPV6_PKTINFO
 # These BPF instructions load the offset of the UDP header into the register X. An IPv4 raw socket
 # receives the IP header too, and an IPv6 raw socket does not.
 _LOAD_UDP_OFFSET = {
-    socket.AF_INET: (0xB1, 0, 0, 0),  # BPF_LDX | BPF_B | BPF_MSH
-    socket.AF_INET6: (0x01, 0, 0, 0),  # BPF_LDX | BPF_IMM
+    socket.AF_INET: Instruction(0xB1, 0),  # BPF_LDX | BPF_B | BPF_MSH
+    socket.AF_INET6: Instruction(0x01, 0),  # BPF_LDX | BPF_IMM
 }
 _LOAD_HALF = 0x48  # BPF_LD | BPF_H | BPF_IND: relative to X
 _LOAD_BYTE = 0x50  # BPF_LD | BPF_B | BPF_IND
@@ -70,13 +78,14 @@ def open_raw(
 
 def open_on_interface(interface: str, port: int, receive_buffer: int) -> socket.socket:
     """Open a raw socket for all IPv6 UDP datagrams to a port on one interface. Raises OSError."""
-    program = [
+    program: Program = [
         _LOAD_UDP_OFFSET[socket.AF_INET6],
-        (_LOAD_BYTE, 0, 0, _UDP_HEADER.size),  # This refuses a packet that has no message.
-        (_LOAD_HALF, 0, 0, _UDP_DESTINATION_PORT_OFFSET),
-        (IF_EQUAL, 0, 1, port),
-        (RETURN, 0, 0, _MAX_DATAGRAM),
-        (RETURN, 0, 0, 0),
+        Instruction(_LOAD_BYTE, _UDP_HEADER.size),  # This refuses a packet that has no message.
+        Instruction(_LOAD_HALF, _UDP_DESTINATION_PORT_OFFSET),
+        Instruction(IF_EQUAL, port, if_false="drop"),
+        Instruction(RETURN, _MAX_DATAGRAM),
+        Label("drop"),
+        Instruction(RETURN, 0),
     ]
     sock = open_raw(socket.AF_INET6, port, (), receive_buffer)  # It accepts nothing yet.
     try:
@@ -89,35 +98,35 @@ def open_on_interface(interface: str, port: int, receive_buffer: int) -> socket.
 
 def _discard_unfiltered(sock: socket.socket) -> None:
     """Make a new socket refuse all packets, and discard those that it has received already."""
-    attach_filter(sock, [(RETURN, 0, 0, 0)])
+    attach_filter(sock, [Instruction(RETURN, 0)])
     with suppress(BlockingIOError):
         while True:
             sock.recv(1)
 
 
-def _build_filter(
-    family: socket.AddressFamily, port: int, types: Collection[int]
-) -> list[Instruction]:
+def _build_filter(family: socket.AddressFamily, port: int, types: Collection[int]) -> Program:
     """Return a BPF program that accepts UDP datagrams to a port whose first byte is in ``types``.
 
     The UDP length field must be correct too. A raw socket gets the whole packet whatever that field
     says, so a false value would evade a firewall's limit on the length.
     """
-    count = len(types)
     return [
         _LOAD_UDP_OFFSET[family],
-        (_LOAD_HALF, 0, 0, _UDP_DESTINATION_PORT_OFFSET),
-        (IF_EQUAL, 0, count + 1, port),
-        (_LOAD_BYTE, 0, 0, _UDP_HEADER.size),
-        *((IF_EQUAL, count - position, 0, kind) for position, kind in enumerate(types)),
-        (RETURN, 0, 0, 0),
-        (_LOAD_HALF, 0, 0, _UDP_LENGTH_OFFSET),
-        (_ADD_X, 0, 0, 0),
-        (_COPY_TO_X, 0, 0, 0),
-        (_LOAD_PACKET_LENGTH, 0, 0, 0),
-        (_IF_EQUAL_TO_X, 1, 0, 0),
-        (RETURN, 0, 0, 0),
-        (RETURN, 0, 0, _MAX_DATAGRAM),
+        Instruction(_LOAD_HALF, _UDP_DESTINATION_PORT_OFFSET),
+        Instruction(IF_EQUAL, port, if_false="not ours"),
+        Instruction(_LOAD_BYTE, _UDP_HEADER.size),
+        *(Instruction(IF_EQUAL, kind, if_true="check length") for kind in types),
+        Label("not ours"),
+        Instruction(RETURN, 0),
+        Label("check length"),
+        Instruction(_LOAD_HALF, _UDP_LENGTH_OFFSET),
+        Instruction(_ADD_X),
+        Instruction(_COPY_TO_X),
+        Instruction(_LOAD_PACKET_LENGTH),
+        Instruction(_IF_EQUAL_TO_X, if_true="accept"),
+        Instruction(RETURN, 0),
+        Label("accept"),
+        Instruction(RETURN, _MAX_DATAGRAM),
     ]
 
 

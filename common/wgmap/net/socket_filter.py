@@ -4,9 +4,25 @@ import ctypes
 import socket
 import struct
 from collections.abc import Sequence
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
-Instruction: TypeAlias = tuple[int, int, int, int]  # code, jump if true, jump if false, value
+
+class Instruction(NamedTuple):
+    """An instruction of classic BPF. A jump goes to the next one unless it names a ``Label``."""
+
+    code: int
+    value: int = 0
+    if_true: str | None = None
+    if_false: str | None = None
+
+
+class Label(NamedTuple):
+    """Names the instruction that follows it, as the target of jumps."""
+
+    name: str
+
+
+Program: TypeAlias = Sequence[Instruction | Label]
 
 LOAD_WORD = 0x20  # BPF_LD | BPF_W | BPF_ABS
 LOAD_BYTE = 0x30  # BPF_LD | BPF_B | BPF_ABS
@@ -18,24 +34,63 @@ RETURN = 0x06  # BPF_RET | BPF_K: the value is the number of bytes to keep
 PACKET_MARK = 0xFFFFF014  # SKF_AD_OFF + SKF_AD_MARK
 RANDOM_WORD = 0xFFFFF038  # SKF_AD_OFF + SKF_AD_RANDOM
 _WHOLE_PACKET = 0xFFFFFFFF
-ACCEPT = ((RETURN, 0, 0, _WHOLE_PACKET),)
+ACCEPT = (Instruction(RETURN, _WHOLE_PACKET),)
 _PACKET_TYPE = 0xFFFFF004  # SKF_AD_OFF + SKF_AD_PKTTYPE
 _ARRIVAL_INTERFACE = 0xFFFFF008  # SKF_AD_OFF + SKF_AD_IFINDEX
 _LOOPBACK_INDEX = 1  # in every network namespace
 _SO_ATTACH_FILTER = 26
 _SO_BINDTOIFINDEX = 62
-_INSTRUCTION = struct.Struct("HBBI")  # sock_filter
+_INSTRUCTION = struct.Struct("HBBI")  # sock_filter: code, jump if true, jump if false, value
+INSTRUCTION_BYTES = _INSTRUCTION.size
+_MAX_JUMP = 255  # instructions to skip
 
 
-def encode_program(program: Sequence[Instruction]) -> bytes:
-    """Encode a program as an array of ``struct sock_filter``."""
-    return b"".join(_INSTRUCTION.pack(*instruction) for instruction in program)
+def encode_program(program: Program) -> bytes:
+    """Encode a program as an array of ``struct sock_filter``, and resolve its labels.
+
+    Raises ValueError if a label is unknown, is defined twice or ends the program, or if a jump goes
+    backward or skips more than 255 instructions.
+    """
+    instructions: list[Instruction] = []
+    positions: dict[str, int] = {}
+    for item in program:
+        if isinstance(item, Instruction):
+            instructions.append(item)
+        elif item.name in positions:
+            raise ValueError(f"BPF label {item.name!r} is defined twice")
+        else:
+            positions[item.name] = len(instructions)
+    for label, position in positions.items():
+        if position == len(instructions):
+            raise ValueError(f"BPF label {label!r} has no instruction after it")
+    encoded = []
+    for position, (code, value, if_true, if_false) in enumerate(instructions):
+        jump_if_true = _distance(position, if_true, positions)
+        jump_if_false = _distance(position, if_false, positions)
+        encoded.append(_INSTRUCTION.pack(code, jump_if_true, jump_if_false, value))
+    return b"".join(encoded)
 
 
-def attach_filter(sock: socket.socket, program: Sequence[Instruction]) -> None:
+def _distance(position: int, label: str | None, positions: dict[str, int]) -> int:
+    """Return the number of instructions that a jump at ``position`` skips to reach a label."""
+    if label is None:
+        return 0
+    jump = f"BPF instruction {position} jumps to label {label!r}"
+    if label not in positions:
+        raise ValueError(f"{jump}, which is not defined")
+    distance = positions[label] - position - 1
+    if distance < 0:
+        raise ValueError(f"{jump}, but classic BPF cannot jump backward")
+    if distance > _MAX_JUMP:
+        raise ValueError(f"{jump} over {distance} instructions, but the limit is {_MAX_JUMP}")
+    return distance
+
+
+def attach_filter(sock: socket.socket, program: Program) -> None:
     """Replace the socket's filter; raises OSError."""
-    code = ctypes.create_string_buffer(encode_program(program))
-    sock_fprog = struct.pack("HL", len(program), ctypes.addressof(code))
+    encoded = encode_program(program)
+    code = ctypes.create_string_buffer(encoded)
+    sock_fprog = struct.pack("HL", len(encoded) // INSTRUCTION_BYTES, ctypes.addressof(code))
     sock.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, sock_fprog)
 
 
@@ -50,18 +105,17 @@ def require_loopback(sock: socket.socket) -> None:
 
 
 def _require(sock: socket.socket, field: int, value: int) -> None:
-    program = [
-        (LOAD_WORD, 0, 0, field),
-        (IF_EQUAL, 0, 1, value),
-        (RETURN, 0, 0, _WHOLE_PACKET),
-        (RETURN, 0, 0, 0),
+    program: Program = [
+        Instruction(LOAD_WORD, field),
+        Instruction(IF_EQUAL, value, if_false="drop"),
+        *ACCEPT,
+        Label("drop"),
+        Instruction(RETURN, 0),
     ]
     attach_filter(sock, program)
 
 
-def bind_to_interface(
-    sock: socket.socket, interface: str, then: Sequence[Instruction] = ACCEPT
-) -> None:
+def bind_to_interface(sock: socket.socket, interface: str, then: Program = ACCEPT) -> None:
     """Restrict a UDP or TCP socket to unicast packets that arrive on an interface; raises OSError.
 
     Inside our tunnels the source address proves identity. SO_BINDTODEVICE alone does not protect
@@ -75,18 +129,19 @@ def bind_to_interface(
     replace_program(sock, then)
 
 
-def replace_program(sock: socket.socket, then: Sequence[Instruction]) -> None:
+def replace_program(sock: socket.socket, then: Program) -> None:
     """Replace a socket's filter, but keep the checks of ``bind_to_interface``; raises OSError."""
     index = sock.getsockopt(socket.SOL_SOCKET, _SO_BINDTOIFINDEX)
     if not index:
         attach_filter(sock, then)
         return
-    program = [
-        (LOAD_WORD, 0, 0, _ARRIVAL_INTERFACE),
-        (IF_EQUAL, 0, 2 + len(then), index),
-        (LOAD_WORD, 0, 0, _PACKET_TYPE),
-        (IF_EQUAL, 0, len(then), socket.PACKET_HOST),
+    program: Program = [
+        Instruction(LOAD_WORD, _ARRIVAL_INTERFACE),
+        Instruction(IF_EQUAL, index, if_false="not unicast on the interface"),
+        Instruction(LOAD_WORD, _PACKET_TYPE),
+        Instruction(IF_EQUAL, socket.PACKET_HOST, if_false="not unicast on the interface"),
         *then,
-        (RETURN, 0, 0, 0),
+        Label("not unicast on the interface"),
+        Instruction(RETURN, 0),
     ]
     attach_filter(sock, program)

@@ -15,10 +15,13 @@ from pyroute2.netlink.rtnl.tcmsg.common_act import get_tca_action, tca_act_prio
 from wgmap.net.routes import Redirect
 from wgmap.net.socket_filter import (
     IF_EQUAL,
+    INSTRUCTION_BYTES,
     LOAD_WORD,
     PACKET_MARK,
     RETURN,
     Instruction,
+    Label,
+    Program,
     encode_program,
 )
 
@@ -71,10 +74,10 @@ def selector(redirect: Redirect, index: int) -> Any:
 
 def definition(redirect: Redirect, index: int, target_index: int | None) -> Any:
     """Return the netlink message that creates or replaces the tc filter for a redirect."""
-    program = _program(redirect)
+    program = encode_program(_program(redirect))
     options = [
-        ["TCA_BPF_OPS_LEN", len(program)],
-        ["TCA_BPF_OPS", encode_program(program)],
+        ["TCA_BPF_OPS_LEN", len(program) // INSTRUCTION_BYTES],
+        ["TCA_BPF_OPS", program],
         _action(redirect, target_index),
     ]
     message = selector(redirect, index)
@@ -104,13 +107,14 @@ def _action(redirect: Redirect, target_index: int | None) -> list[Any]:
     return ["TCA_BPF_ACT", get_tca_action({"action": {**action, "ifindex": target_index}})]
 
 
-def _program(redirect: Redirect) -> list[Instruction]:
+def _program(redirect: Redirect) -> Program:
     match, no_match = (_MATCH, _NO_MATCH) if redirect.target else (_DISCARD, _NEXT_FILTER)
     if redirect.mark is None:
-        return [(RETURN, 0, 0, match)]
+        return [Instruction(RETURN, match)]
     return [
-        (LOAD_WORD, 0, 0, PACKET_MARK),
-        (IF_EQUAL, 0, 1, redirect.mark),
-        (RETURN, 0, 0, match),
-        (RETURN, 0, 0, no_match),
+        Instruction(LOAD_WORD, PACKET_MARK),
+        Instruction(IF_EQUAL, redirect.mark, if_false="other mark"),
+        Instruction(RETURN, match),
+        Label("other mark"),
+        Instruction(RETURN, no_match),
     ]
