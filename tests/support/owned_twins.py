@@ -11,13 +11,11 @@ from pathlib import Path
 from unittest.mock import Mock
 
 from support.netns import Namespace
+from wgmap.net import netfilter as nf
 from wgmap.net.buffers import _copy_descriptor
 from wgmap.net.netlink import NETLINK_NETFILTER, Netlink
 from wgmap.net.nftables import nftrules, nftsets
 from wgmap.net.nftables.owner import owned_name
-
-GET_TABLE = 1
-TABLE_OWNER = 7  # NFTA_TABLE_OWNER
 
 
 def empty_twin_chain(host: Namespace, pid: int, table: str, chain: str) -> None:
@@ -36,7 +34,7 @@ def empty_twin_chain(host: Namespace, pid: int, table: str, chain: str) -> None:
 def owner_of(host: Namespace, pid: int, table: str) -> str:
     """Return the inode of the socket that owns a table. ``pid`` is any process of the host."""
     with host.entered(), closing(Netlink(NETLINK_NETFILTER)) as reader:
-        port = int.from_bytes(nftsets.get(reader, GET_TABLE, table)[TABLE_OWNER])
+        port = int.from_bytes(nftsets.get(reader, nf.Msg.GETTABLE, table)[nf.Table.OWNER])
     rows = map(str.split, Path(f"/proc/{pid}/net/netlink").read_text().splitlines())
     [inode] = (row[-1] for row in rows if row[1:3] == [str(NETLINK_NETFILTER), str(port)])
     return inode

@@ -1,4 +1,4 @@
-"""Adds and deletes conntrack entries. Constants: linux/netfilter/nfnetlink_conntrack.h."""
+"""Adds and deletes conntrack entries."""
 
 import errno
 import socket
@@ -9,33 +9,20 @@ from ipaddress import IPv4Address, ip_address
 from typing import NamedTuple
 
 from wgmap.addresses import Endpoint
+from wgmap.net import netfilter as nf
 from wgmap.net import netlink, sysctl
 from wgmap.net.errors import named_errors, suppress_errno
 from wgmap.net.udp import FAMILIES
 
-_NEW = 0x0100  # NFNL_SUBSYS_CTNETLINK, IPCTNL_MSG_CT_NEW
-_GET = 0x0101
-_DELETE = 0x0102
+_NEW = nf.Subsystem.CTNETLINK << 8 | nf.CtMsg.NEW
+_GET = nf.Subsystem.CTNETLINK << 8 | nf.CtMsg.GET
+_DELETE = nf.Subsystem.CTNETLINK << 8 | nf.CtMsg.DELETE
 _HEADER = bytes((socket.AF_INET, 0, 0, 0))  # nfgenmsg
 _ALL_FAMILIES = bytes(4)
-_CTA_TUPLE_ORIG = 1
-_CTA_TUPLE_REPLY = 2
-_CTA_STATUS = 3
-_CTA_PROTOINFO = 4
-_CTA_TIMEOUT = 7
-_CTA_LABELS = 22
-_CTA_TUPLE_IP = 1
-_CTA_TUPLE_PROTO = 2
-_CTA_IP_V4_SRC = 1
-_CTA_ADDRESSES = {4: (1, 2), 6: (3, 4)}  # source and destination, by IP version
-_CTA_PROTO_NUM = 1
-_CTA_PORTS = 2, 3
-_CTA_PROTOINFO_TCP = 1
-_CTA_TCP_STATE = 1
-_CTA_TCP_FLAGS = 4, 5  # of the two directions
-_CTA_FILTER = 25  # since Linux 5.8
-_CTA_FILTER_ORIG_FLAGS = 1
-_BY_SOURCE = 1
+# The attributes for the source and the destination; those of addresses by IP version.
+_ADDRESSES = {4: (nf.CtaIp.V4_SRC, nf.CtaIp.V4_DST), 6: (nf.CtaIp.V6_SRC, nf.CtaIp.V6_DST)}
+_PORTS = nf.CtaProto.SRC_PORT, nf.CtaProto.DST_PORT
+_BY_SOURCE = 1  # CTA_FILTER_F_CTA_IP_SRC, which no public header has
 _ANSWERED = 0b1110  # IPS_SEEN_REPLY, IPS_ASSURED and IPS_CONFIRMED
 _TCP_ESTABLISHED = 3
 # Only a handshake tells the scale of the windows. So the kernel gives this flag, which turns their
@@ -62,20 +49,20 @@ def add_established(connections: Iterable[Connection], label: int | None = None)
     The kernel stores a ``label`` only while some rule sets labels.
     """
     timeout_s = int(sysctl.read("net", "netfilter", "nf_conntrack_tcp_timeout_established"))
-    tcp = netlink.attribute(_CTA_TCP_STATE, bytes((_TCP_ESTABLISHED,)))
-    for direction in _CTA_TCP_FLAGS:
+    tcp = netlink.attribute(nf.CtaTcp.STATE, bytes((_TCP_ESTABLISHED,)))
+    for direction in (nf.CtaTcp.FLAGS_ORIGINAL, nf.CtaTcp.FLAGS_REPLY):
         tcp += netlink.attribute(direction, bytes((_BE_LIBERAL, _BE_LIBERAL)))  # value and mask
-    state = _nest(_CTA_PROTOINFO, _nest(_CTA_PROTOINFO_TCP, tcp))
-    state += netlink.attribute(_CTA_STATUS, _ANSWERED.to_bytes(4))
-    state += netlink.attribute(_CTA_TIMEOUT, timeout_s.to_bytes(4))
+    state = _nest(nf.Cta.PROTOINFO, _nest(nf.CtaProtoinfo.TCP, tcp))
+    state += netlink.attribute(nf.Cta.STATUS, _ANSWERED.to_bytes(4))
+    state += netlink.attribute(nf.Cta.TIMEOUT, timeout_s.to_bytes(4))
     if label is not None:
-        state += netlink.attribute(_CTA_LABELS, label_mask(label))
+        state += netlink.attribute(nf.Cta.LABELS, label_mask(label))
     flags = netlink.NLM_F_CREATE | netlink.NLM_F_EXCL | netlink.NLM_F_ACK
     with _connect() as kernel:
         for client, server in connections:
             header = bytes((FAMILIES[client.address.version], 0, 0, 0))
-            original = _nest(_CTA_TUPLE_ORIG, _encode_tuple(client, server))
-            reply = _nest(_CTA_TUPLE_REPLY, _encode_tuple(server, client))
+            original = _nest(nf.Cta.TUPLE_ORIG, _encode_tuple(client, server))
+            reply = _nest(nf.Cta.TUPLE_REPLY, _encode_tuple(server, client))
             with suppress_errno(errno.EEXIST):
                 kernel.ask(netlink.request(_NEW, flags, header + original + reply + state))
 
@@ -88,9 +75,10 @@ def delete_picked_up(is_chosen: Callable[[Connection], bool]) -> None:
     with _connect() as kernel:
         for entry in kernel.ask(netlink.request(_GET, netlink.NLM_F_DUMP, _ALL_FAMILIES)):
             body = entry[len(_HEADER) :]
-            flags = netlink.nested(body, _CTA_PROTOINFO, _CTA_PROTOINFO_TCP, _CTA_TCP_FLAGS[0])
+            tcp = netlink.nested(body, nf.Cta.PROTOINFO, nf.CtaProtoinfo.TCP)
+            flags = netlink.nested(tcp, nf.CtaTcp.FLAGS_ORIGINAL)
             is_picked_up = flags and flags[0] & _BE_LIBERAL
-            if is_picked_up and is_chosen(_decode_tuple(netlink.nested(body, _CTA_TUPLE_ORIG))):
+            if is_picked_up and is_chosen(_decode_tuple(netlink.nested(body, nf.Cta.TUPLE_ORIG))):
                 with suppress_errno(errno.ENOENT):  # It has expired meanwhile.
                     kernel.ask(netlink.request(_DELETE, netlink.NLM_F_ACK, entry))
 
@@ -103,26 +91,26 @@ def delete_opened(connections: Iterable[Connection]) -> None:
     with _connect() as kernel:
         for connection in connections:
             header = bytes((FAMILIES[connection.client.address.version], 0, 0, 0))
-            query = header + _nest(_CTA_TUPLE_ORIG, _encode_tuple(*connection))
+            query = header + _nest(nf.Cta.TUPLE_ORIG, _encode_tuple(*connection))
             with suppress_errno(errno.ENOENT):
                 # The kernel finds an entry by either of its directions.
                 for entry in kernel.ask(netlink.request(_GET, netlink.NLM_F_ACK, query)):
-                    original = netlink.nested(entry[len(_HEADER) :], _CTA_TUPLE_ORIG)
+                    original = netlink.nested(entry[len(_HEADER) :], nf.Cta.TUPLE_ORIG)
                     if _decode_tuple(original) == connection:
                         kernel.ask(netlink.request(_DELETE, netlink.NLM_F_ACK, query))
 
 
 def delete_from(source: IPv4Address) -> None:
     """Delete the conntrack entries whose original source is an address. Raises NetworkError."""
-    address = netlink.attribute(_CTA_IP_V4_SRC, source.packed)
-    query = _nest(_CTA_TUPLE_ORIG, _nest(_CTA_TUPLE_IP, address))
-    query += _nest(_CTA_FILTER, netlink.u32_attribute(_CTA_FILTER_ORIG_FLAGS, _BY_SOURCE))
+    address = netlink.attribute(nf.CtaIp.V4_SRC, source.packed)
+    query = _nest(nf.Cta.TUPLE_ORIG, _nest(nf.CtaTuple.IP, address))
+    query += _nest(nf.Cta.FILTER, netlink.u32_attribute(nf.CtaFilter.ORIG_FLAGS, _BY_SOURCE))
     with _connect() as kernel:
         for entry in kernel.ask(netlink.request(_GET, netlink.NLM_F_DUMP, _HEADER + query)):
-            original = netlink.nested(entry[len(_HEADER) :], _CTA_TUPLE_ORIG)
+            original = netlink.nested(entry[len(_HEADER) :], nf.Cta.TUPLE_ORIG)
             # An older kernel ignores the filter.
-            if netlink.nested(original, _CTA_TUPLE_IP, _CTA_IP_V4_SRC) == source.packed:
-                body = _HEADER + _nest(_CTA_TUPLE_ORIG, original)
+            if netlink.nested(original, nf.CtaTuple.IP, nf.CtaIp.V4_SRC) == source.packed:
+                body = _HEADER + _nest(nf.Cta.TUPLE_ORIG, original)
                 with suppress_errno(errno.ENOENT):  # It has expired meanwhile.
                     kernel.ask(netlink.request(_DELETE, netlink.NLM_F_ACK, body))
 
@@ -144,20 +132,20 @@ def _connect() -> Iterator[netlink.Netlink]:
 
 def _encode_tuple(source: Endpoint, destination: Endpoint) -> bytes:
     addresses = b""
-    ports = netlink.attribute(_CTA_PROTO_NUM, bytes((socket.IPPROTO_TCP,)))
+    ports = netlink.attribute(nf.CtaProto.NUM, bytes((socket.IPPROTO_TCP,)))
     for end, (address, port) in enumerate((source, destination)):
-        addresses += netlink.attribute(_CTA_ADDRESSES[address.version][end], address.packed)
-        ports += netlink.attribute(_CTA_PORTS[end], port.to_bytes(2))
-    return _nest(_CTA_TUPLE_IP, addresses) + _nest(_CTA_TUPLE_PROTO, ports)
+        addresses += netlink.attribute(_ADDRESSES[address.version][end], address.packed)
+        ports += netlink.attribute(_PORTS[end], port.to_bytes(2))
+    return _nest(nf.CtaTuple.IP, addresses) + _nest(nf.CtaTuple.PROTO, ports)
 
 
 def _decode_tuple(data: bytes) -> Connection:
-    addresses = netlink.parse_attributes(netlink.nested(data, _CTA_TUPLE_IP))
-    ports = netlink.parse_attributes(netlink.nested(data, _CTA_TUPLE_PROTO))
-    version = 4 if _CTA_IP_V4_SRC in addresses else 6
+    addresses = netlink.parse_attributes(netlink.nested(data, nf.CtaTuple.IP))
+    ports = netlink.parse_attributes(netlink.nested(data, nf.CtaTuple.PROTO))
+    version = 4 if nf.CtaIp.V4_SRC in addresses else 6
     client, server = (
         Endpoint(ip_address(addresses[address]), int.from_bytes(ports[port]))
-        for address, port in zip(_CTA_ADDRESSES[version], _CTA_PORTS, strict=True)
+        for address, port in zip(_ADDRESSES[version], _PORTS, strict=True)
     )
     return Connection(client, server)
 

@@ -1,7 +1,4 @@
-"""Receives the packets that nftables' ``log group`` statement copies to userspace (NFLOG).
-
-Constants have the names of linux/netfilter/nfnetlink_log.h.
-"""
+"""Receives the packets that nftables' ``log group`` statement copies to userspace (NFLOG)."""
 
 import socket
 import struct
@@ -9,22 +6,17 @@ import zlib
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from wgmap.net import netfilter as nf
 from wgmap.net import netlink
 from wgmap.net.buffers import set_receive_buffer
 from wgmap.net.errors import NetworkError, named_errors
 from wgmap.net.netlink import NETLINK_NETFILTER, RECEIVE_BYTES, attribute
 
 RECEIVE_BUFFER_BYTES = 8 << 20
-_NFULNL_MSG_PACKET = 4 << 8  # The subsystem is the upper byte of a message's type.
-_NFULNL_MSG_CONFIG = _NFULNL_MSG_PACKET + 1
-_NFULA_CFG_CMD = 1
-_NFULA_CFG_MODE = 2
-_NFULA_CFG_QTHRESH = 5
+_NFULNL_MSG_PACKET = nf.Subsystem.ULOG << 8 | nf.NflogMsg.PACKET
+_NFULNL_MSG_CONFIG = nf.Subsystem.ULOG << 8 | nf.NflogMsg.CONFIG
 _NFULNL_CFG_CMD_BIND = b"\1"
 _NFULNL_COPY_PACKET = 2
-_NFULA_PACKET_HDR = 1
-_NFULA_PAYLOAD = 9
-_NFULA_PREFIX = 10
 _NFGENMSG = struct.Struct("!BBH")  # family, version, group
 _MODE = struct.Struct("!IBx")  # bytes to copy, mode
 _PACKET_HEADER = struct.Struct("!2xBx")  # hook
@@ -78,17 +70,17 @@ class PacketLog(socket.socket):
         for frame in netlink.parse_frames(self.recv(RECEIVE_BYTES)):
             if frame.kind == _NFULNL_MSG_PACKET:
                 attributes = netlink.parse_attributes(frame.body, _NFGENMSG.size)
-                (hook,) = _PACKET_HEADER.unpack(attributes[_NFULA_PACKET_HDR])
-                prefix = netlink.read_string(attributes.get(_NFULA_PREFIX, b""))
-                yield Logged(hook, prefix, attributes.get(_NFULA_PAYLOAD, b""))
+                (hook,) = _PACKET_HEADER.unpack(attributes[nf.NflogPacket.PACKET_HDR])
+                prefix = netlink.read_string(attributes.get(nf.NflogPacket.PREFIX, b""))
+                yield Logged(hook, prefix, attributes.get(nf.NflogPacket.PAYLOAD, b""))
 
 
 def _bind_request(group: int, max_bytes: int) -> bytes:
     parts = (
         _NFGENMSG.pack(socket.AF_UNSPEC, 0, group),
-        attribute(_NFULA_CFG_CMD, _NFULNL_CFG_CMD_BIND),
-        attribute(_NFULA_CFG_MODE, _MODE.pack(max_bytes, _NFULNL_COPY_PACKET)),
+        attribute(nf.NflogConfig.CMD, _NFULNL_CFG_CMD_BIND),
+        attribute(nf.NflogConfig.MODE, _MODE.pack(max_bytes, _NFULNL_COPY_PACKET)),
         # By default the kernel collects packets for up to a second.
-        attribute(_NFULA_CFG_QTHRESH, (1).to_bytes(4)),
+        attribute(nf.NflogConfig.QTHRESH, (1).to_bytes(4)),
     )
     return netlink.request(_NFULNL_MSG_CONFIG, netlink.NLM_F_ACK, b"".join(parts))

@@ -1,17 +1,17 @@
 """Finds a firewall's default-deny forward chain that has no rule for a given interface.
 
-This sees the tables of nft and of iptables-nft. The numbers are the attributes NFTA_CHAIN_* and
-NFTA_<EXPRESSION>_* of nf_tables.h.
+This sees the tables of nft and of iptables-nft.
 """
 
 from collections import defaultdict
 
+from wgmap.net import netfilter as nf
 from wgmap.net.netlink import Netlink, iter_attributes, nested, read_string
 from wgmap.net.nftables.nftrules import Hook, list_rules
 from wgmap.net.nftables.nftsets import Family, dump
 
-_GET_CHAIN = 4
-_DROP = bytes(4)  # NF_DROP
+_DROP = nf.Decision.DROP.to_bytes(4)
+_JUMP_TARGET = nf.Expr.DATA, nf.Immediate.DATA, nf.Data.VERDICT, nf.Verdict.CHAIN  # a path
 
 
 def find(connection: Netlink, interface: str) -> str | None:
@@ -20,22 +20,22 @@ def find(connection: Netlink, interface: str) -> str | None:
     Raises NetworkError.
     """
     for family in (Family.INET, Family.IP, Family.IP6):
-        for reply in dump(connection, _GET_CHAIN, "", family=family):
-            if int.from_bytes(nested(reply, 4, 1)) != Hook.FORWARD:
+        for reply in dump(connection, nf.Msg.GETCHAIN, "", family=family):
+            if int.from_bytes(nested(reply, nf.Chain.HOOK, nf.ChainHook.HOOKNUM)) != Hook.FORWARD:
                 continue
-            table = read_string(nested(reply, 1))
-            name = read_string(nested(reply, 3))
+            table = read_string(nested(reply, nf.Chain.TABLE))
+            name = read_string(nested(reply, nf.Chain.NAME))
             rules = defaultdict[str, list[bytes]](list)
             for rule in list_rules(connection, table, family):
                 rules[rule.chain].append(rule.expressions)
-            denies = nested(reply, 5) == _DROP or any(map(_rejects_all, rules[name]))
+            denies = nested(reply, nf.Chain.POLICY) == _DROP or any(map(_rejects_all, rules[name]))
             if denies and not _mentions(rules, name, interface):
                 return f"{family.name.lower()} {table} {name}"
     return None
 
 
 def _rejects_all(rule: bytes) -> bool:
-    kinds = {read_string(nested(expression, 1)) for _, expression in iter_attributes(rule)}
+    kinds = {_kind(expression) for _, expression in iter_attributes(rule)}
     return kinds - {"counter", "log"} == {"reject"}
 
 
@@ -47,7 +47,11 @@ def _mentions(rules: defaultdict[str, list[bytes]], first_chain: str, interface:
             if interface.encode() in rule:
                 return True
             expressions = (expression for _, expression in iter_attributes(rule))
-            verdicts = (each for each in expressions if read_string(nested(each, 1)) == "immediate")
-            targets = {read_string(nested(verdict, 2, 2, 2, 2)) for verdict in verdicts}
+            verdicts = (each for each in expressions if _kind(each) == "immediate")
+            targets = {read_string(nested(verdict, *_JUMP_TARGET)) for verdict in verdicts}
             chains += targets.difference(chains)
     return False
+
+
+def _kind(expression: bytes) -> str:
+    return read_string(nested(expression, nf.Expr.NAME))

@@ -1,7 +1,6 @@
 """Maps, meters and sets of endpoints or ports in nftables, as netlink messages and expressions.
 
-Each expression here takes the key that the one before it has loaded. The keys of the dictionaries
-are the attributes NFTA_SET_*, NFTA_SET_ELEM_* and NFTA_<EXPRESSION>_* of nf_tables.h.
+Each expression here takes the key that the one before it has loaded.
 """
 
 import struct
@@ -11,10 +10,9 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from wgmap.addresses import Endpoint
-from wgmap.net import netlink
-from wgmap.net.netlink import NLA_F_NESTED, Netlink
+from wgmap.net import netfilter as nf
+from wgmap.net.netlink import NLA_F_NESTED, Netlink, nested
 from wgmap.net.nftables.nftrules import (
-    JUMP,
     LOAD_PRIORITY,
     REGISTER,
     STORE_PRIORITY,
@@ -26,35 +24,24 @@ from wgmap.net.nftables.nftrules import (
 )
 from wgmap.net.nftables.nftsets import (
     ADDRESS_BYTES,
-    DELETE_ELEMENTS,
-    GET_ELEMENTS,
     KEY_TYPES,
-    NEW_ELEMENTS,
-    NEW_SET,
     Message,
     commit,
-    dump,
+    list_elements,
     list_keys,
 )
 
 MAX_ELEMENTS = 500  # in one message, whose attribute has at most 64 KiB
-_IS_CONSTANT = 0x02  # flags of a set
-_IS_MAP = 0x08
-_HAS_TIMEOUT = 0x10
-_IS_DYNAMIC = 0x20
 _PORT_TYPE = 13  # nft's number for inet_service
 _PORT_BYTES = 2
 _PRIORITY_TYPE = 23  # nft's number for classid
-_VERDICT_TYPE = (0xFFFFFF00).to_bytes(4)
+_VERDICT_TYPE = (0xFFFFFF00).to_bytes(4)  # NFT_DATA_VERDICT
 _TYPE_BITS = 6  # for each part of a concatenated type
 _NUMBER_BYTES = 4
 _PORT = struct.Struct("!H2x")  # Each part of a key is padded to four bytes.
 # Notes for nft (NFTNL_UDATA_SET_*BYTEORDER), which would otherwise print numbers reversed.
 _KEY_IN_HOST_ORDER = struct.pack("=BBI", 0, 4, 1)
 _DATA_IN_HOST_ORDER = struct.pack("=BBI", 1, 4, 1)
-_UPDATE = 1  # NFT_DYNSET_OP_UPDATE
-_OVER = 1  # NFT_LIMIT_F_INV
-_ELEMENTS = 3  # NFTA_SET_ELEM_LIST_ELEMENTS
 
 
 class Entry(NamedTuple):
@@ -83,10 +70,15 @@ class AddressMap(NamedTuple):
         for _ in range(self.addresses):
             key_type = key_type << _TYPE_BITS | KEY_TYPES[self.version]
         key_bytes = self.addresses * ADDRESS_BYTES[self.version]
-        types: Fields = {4: key_type, 5: key_bytes, 6: _PRIORITY_TYPE, 7: _NUMBER_BYTES}
-        options: Fields = {3: _IS_MAP, 13: _DATA_IN_HOST_ORDER}
+        types: Fields = {
+            nf.Set.KEY_TYPE: key_type,
+            nf.Set.KEY_LEN: key_bytes,
+            nf.Set.DATA_TYPE: _PRIORITY_TYPE,
+            nf.Set.DATA_LEN: _NUMBER_BYTES,
+        }
+        options: Fields = {nf.Set.FLAGS: nf.SetFlag.MAP, nf.Set.USERDATA: _DATA_IN_HOST_ORDER}
         if self.has_counters:
-            options[17] = {1: "counter"}
+            options[nf.Set.EXPR] = {nf.Expr.NAME: "counter"}
         return _new_set(self.name, options | types)
 
     def look_up(self) -> bytes:
@@ -94,26 +86,26 @@ class AddressMap(NamedTuple):
 
         The key is the address or addresses that the previous expression has loaded.
         """
-        return expression("lookup", {1: self.name, 2: REGISTER, 3: REGISTER}) + STORE_PRIORITY
+        return _look_up(self.name, result=REGISTER) + STORE_PRIORITY
 
     def add(self, numbers: Mapping[bytes, int]) -> Iterator[Message]:
         """Return the messages that add map elements. An existing key must keep its number."""
-        elements: list[Fields] = [
-            {1: {1: key}, 2: {1: _pack(number)}} for key, number in numbers.items()
+        elements = [
+            _map_element(key, {nf.Data.VALUE: _pack(number)}) for key, number in numbers.items()
         ]
-        return _change_elements(NEW_ELEMENTS, self.name, elements)
+        return _change_elements(nf.Msg.NEWSETELEM, self.name, elements)
 
     def delete(self, keys: Sequence[bytes]) -> Iterator[Message]:
         """Return the messages that delete map elements, which must exist."""
-        return _change_elements(DELETE_ELEMENTS, self.name, [{1: {1: key}} for key in keys])
+        return _change_elements(nf.Msg.DELSETELEM, self.name, [_element(key) for key in keys])
 
     def read(self, connection: Netlink, table: str) -> Iterator[Entry]:
         """Yield the map's elements. Raises NetworkError, with ENOENT if the map is missing."""
-        for reply in dump(connection, GET_ELEMENTS, table, encode({2: self.name})):
-            for _, element in netlink.iter_attributes(netlink.nested(reply, _ELEMENTS)):
-                number = int.from_bytes(netlink.nested(element, 2, 1), sys.byteorder)
-                packets = int.from_bytes(netlink.nested(element, 7, 2, 2))
-                yield Entry(netlink.nested(element, 1, 1), number, packets)
+        for element in list_elements(connection, table, self.name):
+            key = nested(element, nf.SetElem.KEY, nf.Data.VALUE)
+            number = nested(element, nf.SetElem.DATA, nf.Data.VALUE)
+            packets = nested(element, nf.SetElem.EXPR, nf.Expr.DATA, nf.Counter.PACKETS)
+            yield Entry(key, int.from_bytes(number, sys.byteorder), int.from_bytes(packets))
 
 
 class EndpointSet(NamedTuple):
@@ -135,8 +127,9 @@ class EndpointSet(NamedTuple):
             if address.version == self.version
         }
         found = set(list_keys(connection, table, self.name))
-        for kind, keys in (DELETE_ELEMENTS, found - wanted), (NEW_ELEMENTS, wanted - found):
-            for message in _change_elements(kind, self.name, [{1: {1: key}} for key in keys]):
+        changes = (nf.Msg.DELSETELEM, found - wanted), (nf.Msg.NEWSETELEM, wanted - found)
+        for kind, keys in changes:
+            for message in _change_elements(kind, self.name, [_element(key) for key in keys]):
                 commit(connection, {table: [message]})
 
 
@@ -180,9 +173,14 @@ class PortSet(NamedTuple):
     def create(self) -> Iterator[Message]:
         """Return the messages that create and fill the nftables set, if one is needed."""
         if ports := [port for low, high in self._in_set for port in range(low, high + 1)]:
-            yield _new_set(self.name, {3: _IS_CONSTANT, 4: _PORT_TYPE, 5: _PORT_BYTES})
-            keys: list[Fields] = [{1: {1: port.to_bytes(_PORT_BYTES)}} for port in ports]
-            yield from _change_elements(NEW_ELEMENTS, self.name, keys)
+            fields: Fields = {
+                nf.Set.FLAGS: nf.SetFlag.CONSTANT,
+                nf.Set.KEY_TYPE: _PORT_TYPE,
+                nf.Set.KEY_LEN: _PORT_BYTES,
+            }
+            yield _new_set(self.name, fields)
+            keys = [_element(port.to_bytes(_PORT_BYTES)) for port in ports]
+            yield from _change_elements(nf.Msg.NEWSETELEM, self.name, keys)
 
     def matches(self, load_port: bytes) -> list[bytes]:
         """Return alternatives that together match the ports, each with the load of the port.
@@ -192,7 +190,8 @@ class PortSet(NamedTuple):
         if self.ranges == (_ALL_PORTS,):
             return [b""]
         in_set = set(self._in_set)
-        tests = [expression("lookup", {1: self.name, 2: REGISTER})] if in_set else []
+        lookup: Fields = {nf.Lookup.SET: self.name, nf.Lookup.SREG: REGISTER}
+        tests = [expression("lookup", lookup)] if in_set else []
         tests += [in_range(*each) for each in self.ranges if each not in in_set]
         return [load_port + test for test in tests]
 
@@ -204,19 +203,23 @@ class ChainMap(NamedTuple):
 
     def create(self) -> Message:
         """Return the netlink message that creates the nftables map."""
-        types: Fields = {4: _PRIORITY_TYPE, 5: _NUMBER_BYTES, 6: _VERDICT_TYPE}
-        options: Fields = {3: _IS_MAP, 13: _KEY_IN_HOST_ORDER}
+        types: Fields = {
+            nf.Set.KEY_TYPE: _PRIORITY_TYPE,
+            nf.Set.KEY_LEN: _NUMBER_BYTES,
+            nf.Set.DATA_TYPE: _VERDICT_TYPE,
+        }
+        options: Fields = {nf.Set.FLAGS: nf.SetFlag.MAP, nf.Set.USERDATA: _KEY_IN_HOST_ORDER}
         return _new_set(self.name, options | types)
 
     def jump(self) -> bytes:
         """Return nftables expressions that jump to the chain mapped to ``meta priority``."""
-        lookup = expression("lookup", {1: self.name, 2: REGISTER, 3: VERDICT_REGISTER})
-        return LOAD_PRIORITY + lookup
+        return LOAD_PRIORITY + _look_up(self.name, result=VERDICT_REGISTER)
 
     def add(self, number: int, chain: str) -> Iterator[Message]:
         """Return the netlink message that maps a number to a chain."""
-        element: Fields = {1: {1: _pack(number)}, 2: {2: {1: JUMP, 2: chain}}}
-        return _change_elements(NEW_ELEMENTS, self.name, [element])
+        verdict: Fields = {nf.Verdict.CODE: nf.VerdictCode.JUMP, nf.Verdict.CHAIN: chain}
+        element = _map_element(_pack(number), {nf.Data.VERDICT: verdict})
+        return _change_elements(nf.Msg.NEWSETELEM, self.name, [element])
 
 
 class Meter(NamedTuple):
@@ -229,15 +232,30 @@ class Meter(NamedTuple):
 
     def create(self) -> Message:
         """Return the netlink message that creates the dynamic set for the token buckets."""
-        key: Fields = {4: KEY_TYPES[self.version], 5: ADDRESS_BYTES[self.version]}
-        limits: Fields = {9: {1: self.size}, 11: (1000 * self.timeout_s).to_bytes(8)}
-        return _new_set(self.name, {3: _HAS_TIMEOUT | _IS_DYNAMIC} | key | limits)
+        fields: Fields = {
+            nf.Set.FLAGS: nf.SetFlag.TIMEOUT | nf.SetFlag.EVAL,
+            nf.Set.KEY_TYPE: KEY_TYPES[self.version],
+            nf.Set.KEY_LEN: ADDRESS_BYTES[self.version],
+            nf.Set.DESC: {nf.SetDesc.SIZE: self.size},
+            nf.Set.TIMEOUT: (1000 * self.timeout_s).to_bytes(8),
+        }
+        return _new_set(self.name, fields)
 
     def is_over(self, packets_per_s: int, burst: int) -> bytes:
         """Return the expression that matches packets above the loaded address's rate limit."""
         second = (1).to_bytes(8)
-        limit: Fields = {1: packets_per_s.to_bytes(8), 2: second, 3: burst, 5: _OVER}
-        fields: Fields = {1: self.name, 3: _UPDATE, 4: REGISTER, 7: {1: "limit", 2: limit}}
+        limit: Fields = {
+            nf.Limit.RATE: packets_per_s.to_bytes(8),
+            nf.Limit.UNIT: second,
+            nf.Limit.BURST: burst,
+            nf.Limit.FLAGS: nf.LimitFlag.INV,
+        }
+        fields: Fields = {
+            nf.Dynset.SET_NAME: self.name,
+            nf.Dynset.OP: nf.DynsetOp.UPDATE,
+            nf.Dynset.SREG_KEY: REGISTER,
+            nf.Dynset.EXPR: {nf.Expr.NAME: "limit", nf.Expr.DATA: limit},
+        }
         return expression("dynset", fields)
 
 
@@ -245,14 +263,29 @@ def _pack(number: int) -> bytes:
     return number.to_bytes(_NUMBER_BYTES, sys.byteorder)
 
 
+def _look_up(map_name: str, result: nf.Register) -> bytes:
+    fields: Fields = {nf.Lookup.SET: map_name, nf.Lookup.SREG: REGISTER, nf.Lookup.DREG: result}
+    return expression("lookup", fields)
+
+
+def _element(key: bytes) -> Fields:
+    return {nf.SetElem.KEY: {nf.Data.VALUE: key}}
+
+
+def _map_element(key: bytes, data: Fields) -> Fields:
+    return {nf.SetElem.KEY: {nf.Data.VALUE: key}, nf.SetElem.DATA: data}
+
+
 def _new_set(name: str, fields: Fields) -> Message:
     # The kernel demands an ID, although our rules refer to sets by name.
     identifier = zlib.crc32(name.encode()).to_bytes(4)
-    return Message(NEW_SET, encode({2: name, 10: identifier}) + encode(fields))
+    names: Fields = {nf.Set.NAME: name, nf.Set.ID: identifier}
+    return Message(nf.Msg.NEWSET, encode(names | fields))
 
 
-def _change_elements(kind: int, name: str, elements: Sequence[Fields]) -> Iterator[Message]:
+def _change_elements(kind: nf.Msg, name: str, elements: Sequence[Fields]) -> Iterator[Message]:
     for start in range(0, len(elements), MAX_ELEMENTS):
         batch = elements[start : start + MAX_ELEMENTS]
-        encoded = b"".join(encode({1: element}) for element in batch)
-        yield Message(kind, encode({2: name, _ELEMENTS | NLA_F_NESTED: encoded}))
+        encoded = b"".join(encode({nf.List.ELEM: element}) for element in batch)
+        fields: Fields = {nf.SetElemList.SET: name, nf.SetElemList.ELEMENTS | NLA_F_NESTED: encoded}
+        yield Message(kind, encode(fields))

@@ -2,7 +2,7 @@
 
 The program nft needs milliseconds for a change, cannot own a table beyond its own exit, and is too
 slow for a first packet. An expression is bytes, and a rule is the sum of its expressions. All of
-them begin at register 1. Numbers are those of linux/netfilter/nf_tables.h.
+them begin at register 1. ``wgmap.net.netfilter`` names the kernel's numbers.
 """
 
 import socket
@@ -12,6 +12,7 @@ from enum import Enum, IntEnum
 from typing import NamedTuple, TypeAlias
 
 from wgmap.addresses import IPNetwork
+from wgmap.net import netfilter as nf
 from wgmap.net import netlink
 from wgmap.net.conntrack import label_mask
 from wgmap.net.netlink import NLA_F_NESTED, Netlink, attribute, read_string, string_attribute
@@ -20,48 +21,18 @@ from wgmap.net.udp import FAMILIES
 
 _Value: TypeAlias = "bytes | str | int | dict[int, _Value]"
 Fields: TypeAlias = dict[int, _Value]
-REGISTER = 1
-VERDICT_REGISTER = 0
-_FIRST_WORD_REGISTER = 8  # NFT_REG32_00, the first four bytes of register 1
-_TABLE_DORMANT = 1  # NFT_TABLE_F_DORMANT
-_TABLE_OWNER = 2  # NFT_TABLE_F_OWNER, since Linux 5.13
-_OBJECT_COUNTER = 1
+REGISTER = nf.Register.REG_1
+VERDICT_REGISTER = nf.Register.REG_VERDICT
 _COMMENT = 0  # NFTNL_UDATA_RULE_COMMENT, and NFTNL_UDATA_CHAIN_COMMENT
 _ORIGINAL = b"\0"  # IP_CT_DIR_ORIGINAL
 _REPLY = b"\1"
 _INTERFACE_NAME_BYTES = 16
-_NETWORK_HEADER = 1  # NFT_PAYLOAD_NETWORK_HEADER
-_SOURCE_OFFSETS = {4: 12, 6: 8}  # in that header, by IP version
-_TRANSPORT_HEADER = 2  # NFT_PAYLOAD_TRANSPORT_HEADER
+_SOURCE_OFFSETS = {4: 12, 6: 8}  # in the IP header, by its version
 _TCP_FLAGS_OFFSET = 13
 _SYN = b"\2"
-_REJECT_TCP_RESET = 1
-_REJECT_ICMPX = 2
-_ICMPX_ADMIN_PROHIBITED = b"\3"
-_FIB_INTERFACE_NAME = 2  # NFT_FIB_RESULT_OIFNAME
-_FIB_ADDRESS_TYPE = 3  # NFT_FIB_RESULT_ADDRTYPE
-_FIB_BY_SOURCE = 1  # NFTA_FIB_F_SADDR
-_FIB_BY_DESTINATION = 2  # NFTA_FIB_F_DADDR
+_ADMIN_PROHIBITED = bytes((nf.RejectCode.ADMIN_PROHIBITED,))
 _RECEIVED_HERE = 2, 3, 4  # RTN_LOCAL, RTN_BROADCAST, RTN_ANYCAST
-CHAIN_FIELDS = 3, 4, 5, 7, 12  # attributes of a chain: name, hook, policy, type, comment
-_RULE_CHAIN = 2  # attributes of a rule
-_RULE_EXPRESSIONS = 4
-_RULE_USERDATA = 7
-JUMP = -3  # NFT_JUMP
-
-
-class _Type(IntEnum):
-    NEW_TABLE = 0
-    GET_TABLE = 1
-    DELETE_TABLE = 2
-    NEW_CHAIN = 3
-    GET_CHAIN = 4
-    NEW_RULE = 6
-    GET_RULE = 7
-    DELETE_RULE = 8
-    NEW_OBJECT = 18
-    GET_OBJECT = 19
-    DELETE_OBJECT = 20
+CHAIN_FIELDS = nf.Chain.NAME, nf.Chain.HOOK, nf.Chain.POLICY, nf.Chain.TYPE, nf.Chain.USERDATA
 
 
 class Hook(IntEnum):
@@ -106,37 +77,10 @@ class State(IntEnum):
     NEW = 8
 
 
-class _Meta(IntEnum):
-    PRIORITY = 2
-    INPUT_NAME = 6
-    OUTPUT_NAME = 7
-    FAMILY = 15
-    PROTOCOL = 16
-
-
-class _Conntrack(IntEnum):
-    STATE = 0
-    DIRECTION = 1
-    SOURCE_PORT = 11
-    DESTINATION_PORT = 12
-    LABELS = 13
-    SOURCE_4 = 19
-    DESTINATION_4 = 20
-    SOURCE_6 = 21
-    DESTINATION_6 = 22
-
-
-class _Compare(IntEnum):
-    EQUAL = 0
-    NOT_EQUAL = 1
-    AT_MOST = 3
-    AT_LEAST = 5
-
-
-_SOURCES = {4: _Conntrack.SOURCE_4, 6: _Conntrack.SOURCE_6}
-_DESTINATIONS = {4: _Conntrack.DESTINATION_4, 6: _Conntrack.DESTINATION_6}
+_SOURCES = {4: nf.CtKey.SRC_IP, 6: nf.CtKey.SRC_IP6}
+_DESTINATIONS = {4: nf.CtKey.DST_IP, 6: nf.CtKey.DST_IP6}
 _ADDRESSES = {End.SOURCE: _SOURCES, End.DESTINATION: _DESTINATIONS}
-_PORTS = {End.SOURCE: _Conntrack.SOURCE_PORT, End.DESTINATION: _Conntrack.DESTINATION_PORT}
+_PORTS = {End.SOURCE: nf.CtKey.PROTO_SRC, End.DESTINATION: nf.CtKey.PROTO_DST}
 
 
 def encode(fields: Fields) -> bytes:
@@ -154,43 +98,65 @@ def encode(fields: Fields) -> bytes:
     return b"".join(parts)
 
 
-# Expressions. The keys of each dictionary are the attributes NFTA_<EXPRESSION>_*, in their order.
+# Expressions
 
 
 def expression(name: str, fields: Fields) -> bytes:
     """Encode one expression of a rule."""
-    return encode({1: {1: name, 2: fields}})
+    return encode({nf.List.ELEM: {nf.Expr.NAME: name, nf.Expr.DATA: fields}})
 
 
-def _compare(data: bytes, operator: _Compare = _Compare.EQUAL) -> bytes:
-    return expression("cmp", {1: REGISTER, 2: operator, 3: {1: data}})
+def _compare(data: bytes, operator: nf.CmpOp = nf.CmpOp.EQ) -> bytes:
+    value: Fields = {nf.Data.VALUE: data}
+    return expression("cmp", {nf.Cmp.SREG: REGISTER, nf.Cmp.OP: operator, nf.Cmp.DATA: value})
 
 
 def _mask(mask: bytes) -> bytes:
     no_xor = bytes(len(mask))
-    fields: Fields = {1: REGISTER, 2: REGISTER, 3: len(mask)}
-    return expression("bitwise", fields | {4: {1: mask}, 5: {1: no_xor}})
+    fields: Fields = {
+        nf.Bitwise.SREG: REGISTER,
+        nf.Bitwise.DREG: REGISTER,
+        nf.Bitwise.LEN: len(mask),
+        nf.Bitwise.MASK: {nf.Data.VALUE: mask},
+        nf.Bitwise.XOR: {nf.Data.VALUE: no_xor},
+    }
+    return expression("bitwise", fields)
 
 
-def _meta(key: _Meta) -> bytes:
-    return expression("meta", {1: REGISTER, 2: key})
+def _meta(key: nf.MetaKey) -> bytes:
+    return expression("meta", {nf.Meta.DREG: REGISTER, nf.Meta.KEY: key})
 
 
-def _conntrack(key: _Conntrack) -> bytes:
-    return expression("ct", {1: REGISTER, 2: key})
+def _conntrack(key: nf.CtKey) -> bytes:
+    return expression("ct", {nf.Ct.DREG: REGISTER, nf.Ct.KEY: key})
 
 
-def _tuple(key: _Conntrack, direction: bytes, register: int = REGISTER) -> bytes:
-    return expression("ct", {1: register, 2: key, 3: direction})
+def _tuple(key: nf.CtKey, direction: bytes, register: int = REGISTER) -> bytes:
+    return expression("ct", {nf.Ct.DREG: register, nf.Ct.KEY: key, nf.Ct.DIRECTION: direction})
 
 
 def _constant(data: bytes) -> bytes:
-    return expression("immediate", {1: REGISTER, 2: {1: data}})
+    value: Fields = {nf.Data.VALUE: data}
+    return expression("immediate", {nf.Immediate.DREG: REGISTER, nf.Immediate.DATA: value})
+
+
+def _payload(base: nf.PayloadBase, offset: int, length: int) -> bytes:
+    fields: Fields = {
+        nf.Payload.DREG: REGISTER,
+        nf.Payload.BASE: base,
+        nf.Payload.OFFSET: offset,
+        nf.Payload.LEN: length,
+    }
+    return expression("payload", fields)
+
+
+def _fib(result: nf.FibResult, address: nf.FibFlag) -> bytes:
+    return expression("fib", {nf.Fib.DREG: REGISTER, nf.Fib.RESULT: result, nf.Fib.FLAGS: address})
 
 
 def _has_version(version: int) -> bytes:
     # Older kernels read an address of the other family as zeros, instead of ending the rule.
-    return _meta(_Meta.FAMILY) + _compare(bytes((FAMILIES[version],)))
+    return _meta(nf.MetaKey.NFPROTO) + _compare(bytes((FAMILIES[version],)))
 
 
 def _is_interface(name: str) -> bytes:
@@ -201,17 +167,20 @@ def _cut_to(prefix: IPNetwork) -> bytes:
     return b"" if prefix.prefixlen == prefix.max_prefixlen else _mask(prefix.netmask.packed)
 
 
-def _has_syn(operator: _Compare) -> bytes:
-    flags = expression("payload", {1: REGISTER, 2: _TRANSPORT_HEADER, 3: _TCP_FLAGS_OFFSET, 4: 1})
+def _has_syn(operator: nf.CmpOp) -> bytes:
+    flags = _payload(nf.PayloadBase.TRANSPORT_HEADER, _TCP_FLAGS_OFFSET, length=1)
     return has_protocol(socket.IPPROTO_TCP) + flags + _mask(_SYN) + _compare(bytes(1), operator)
 
 
-def _verdict(code: int, chain: str = "") -> bytes:
-    verdict: Fields = {1: code, 2: chain} if chain else {1: code}
-    return expression("immediate", {1: VERDICT_REGISTER, 2: {2: verdict}})
+def _verdict(code: nf.Decision | nf.VerdictCode, chain: str = "") -> bytes:
+    verdict: Fields = {nf.Verdict.CODE: code}
+    if chain:
+        verdict[nf.Verdict.CHAIN] = chain
+    data: Fields = {nf.Data.VERDICT: verdict}
+    return expression("immediate", {nf.Immediate.DREG: VERDICT_REGISTER, nf.Immediate.DATA: data})
 
 
-def _address(keys: dict[int, _Conntrack], direction: bytes, prefix: IPNetwork) -> bytes:
+def _address(keys: dict[int, nf.CtKey], direction: bytes, prefix: IPNetwork) -> bytes:
     """Load an address from a conntrack tuple, masked to the length of a prefix."""
     return _has_version(prefix.version) + _tuple(keys[prefix.version], direction) + _cut_to(prefix)
 
@@ -220,100 +189,107 @@ def in_range(low: int, high: int) -> bytes:
     """Match if the port that the previous expression has loaded lies in a range."""
     if low == high:
         return _compare(low.to_bytes(2))
-    at_least = _compare(low.to_bytes(2), _Compare.AT_LEAST)
-    return at_least + _compare(high.to_bytes(2), _Compare.AT_MOST)
+    at_least = _compare(low.to_bytes(2), nf.CmpOp.GTE)
+    return at_least + _compare(high.to_bytes(2), nf.CmpOp.LTE)
 
 
 def _in_set(prefix_set: PrefixSet, direction: bytes) -> bytes:
-    lookup = expression("lookup", {1: prefix_set.name, 2: REGISTER})
+    lookup = expression("lookup", {nf.Lookup.SET: prefix_set.name, nf.Lookup.SREG: REGISTER})
     return _address(_SOURCES, direction, prefix_set.first_prefix) + lookup
 
 
-def _is_elsewhere(address: int) -> bytes:
+def _is_elsewhere(address: nf.FibFlag) -> bytes:
     """Match a packet whose source or destination is not local to this host, by a FIB lookup."""
-    address_type = expression("fib", {1: REGISTER, 2: _FIB_ADDRESS_TYPE, 3: address})
-    others = (_compare(struct.pack("=I", each), _Compare.NOT_EQUAL) for each in _RECEIVED_HERE)
+    address_type = _fib(nf.FibResult.ADDRTYPE, address)
+    others = (_compare(struct.pack("=I", each), nf.CmpOp.NEQ) for each in _RECEIVED_HERE)
     return address_type + b"".join(others)
 
 
-DROP = _verdict(0)
-ACCEPT = _verdict(1)
-RETURN = _verdict(-5)
-PROHIBIT = expression("reject", {1: _REJECT_ICMPX, 2: _ICMPX_ADMIN_PROHIBITED})
-RESET = expression("reject", {1: _REJECT_TCP_RESET})  # only for TCP, and not at POSTROUTING
-IS_ORIGINAL = _conntrack(_Conntrack.DIRECTION) + _compare(_ORIGINAL)
-IS_REPLY = _conntrack(_Conntrack.DIRECTION) + _compare(_REPLY)
-FROM_OTHER_HOST = _is_elsewhere(_FIB_BY_SOURCE)
-TO_OTHER_HOST = _is_elsewhere(_FIB_BY_DESTINATION)
-LOAD_REPLY_SOURCE_PORT = _tuple(_Conntrack.SOURCE_PORT, _REPLY)
-LOAD_PRIORITY = _meta(_Meta.PRIORITY)
-STORE_PRIORITY = expression("meta", {2: _Meta.PRIORITY, 3: REGISTER})
+DROP = _verdict(nf.Decision.DROP)
+ACCEPT = _verdict(nf.Decision.ACCEPT)
+RETURN = _verdict(nf.VerdictCode.RETURN)
+PROHIBIT = expression(
+    "reject", {nf.Reject.TYPE: nf.RejectType.ICMPX_UNREACH, nf.Reject.ICMP_CODE: _ADMIN_PROHIBITED}
+)
+# A reset is only for TCP, and not possible at POSTROUTING.
+RESET = expression("reject", {nf.Reject.TYPE: nf.RejectType.TCP_RST})
+IS_ORIGINAL = _conntrack(nf.CtKey.DIRECTION) + _compare(_ORIGINAL)
+IS_REPLY = _conntrack(nf.CtKey.DIRECTION) + _compare(_REPLY)
+FROM_OTHER_HOST = _is_elsewhere(nf.FibFlag.SADDR)
+TO_OTHER_HOST = _is_elsewhere(nf.FibFlag.DADDR)
+LOAD_REPLY_SOURCE_PORT = _tuple(nf.CtKey.PROTO_SRC, _REPLY)
+LOAD_PRIORITY = _meta(nf.MetaKey.PRIORITY)
+STORE_PRIORITY = expression("meta", {nf.Meta.KEY: nf.MetaKey.PRIORITY, nf.Meta.SREG: REGISTER})
 CLEAR_PRIORITY = _constant(bytes(4)) + STORE_PRIORITY
 
 
 def jump(chain: str) -> bytes:
     """Continue in another chain, and return from it."""
-    return _verdict(JUMP, chain)
+    return _verdict(nf.VerdictCode.JUMP, chain)
 
 
 def goto(chain: str) -> bytes:
     """Continue in another chain, and skip the rest of this one."""
-    return _verdict(-4, chain)
+    return _verdict(nf.VerdictCode.GOTO, chain)
 
 
 def count(counter: str) -> bytes:
     """Add the packet to a named counter."""
-    return expression("objref", {1: _OBJECT_COUNTER, 2: counter})
+    fields: Fields = {nf.Objref.IMM_TYPE: nf.ObjType.COUNTER, nf.Objref.IMM_NAME: counter}
+    return expression("objref", fields)
 
 
 def on_interface(hook: Hook, name: str) -> bytes:
     """Match the interface on which a packet arrives or leaves."""
-    key = _Meta.INPUT_NAME if hook is Hook.PREROUTING else _Meta.OUTPUT_NAME
+    key = nf.MetaKey.IIFNAME if hook is Hook.PREROUTING else nf.MetaKey.OIFNAME
     return _meta(key) + _is_interface(name)
 
 
 def has_state(states: int) -> bytes:
     """Match a packet whose conntrack state has any of these bits of ``State``."""
-    masked = _conntrack(_Conntrack.STATE) + _mask(struct.pack("=I", states))
-    return masked + _compare(bytes(4), _Compare.NOT_EQUAL)
+    masked = _conntrack(nf.CtKey.STATE) + _mask(struct.pack("=I", states))
+    return masked + _compare(bytes(4), nf.CmpOp.NEQ)
 
 
 def has_protocol(number: int) -> bytes:
     """Match the packet's transport protocol, which follows any IPv6 extension headers."""
-    return _meta(_Meta.PROTOCOL) + _compare(bytes((number,)))
+    return _meta(nf.MetaKey.L4PROTO) + _compare(bytes((number,)))
 
 
 def is_tcp_without_syn() -> bytes:
     """Match a TCP segment that cannot open a connection."""
-    return _has_syn(_Compare.EQUAL)
+    return _has_syn(nf.CmpOp.EQ)
 
 
 def is_tcp_with_syn() -> bytes:
     """Match the first two segments of TCP's handshake."""
-    return _has_syn(_Compare.NOT_EQUAL)
+    return _has_syn(nf.CmpOp.NEQ)
 
 
 def has_label(label: int, *, is_set: bool = True) -> bytes:
     """Match a connection by one of its conntrack labels, from 0 to 127."""
-    operator = _Compare.NOT_EQUAL if is_set else _Compare.EQUAL
+    operator = nf.CmpOp.NEQ if is_set else nf.CmpOp.EQ
     mask = label_mask(label)
-    return _conntrack(_Conntrack.LABELS) + _mask(mask) + _compare(bytes(len(mask)), operator)
+    return _conntrack(nf.CtKey.LABELS) + _mask(mask) + _compare(bytes(len(mask)), operator)
 
 
 def set_label(label: int) -> bytes:
     """Set a conntrack label on the packet's connection."""
-    return _constant(label_mask(label)) + expression("ct", {2: _Conntrack.LABELS, 4: REGISTER})
+    store = expression("ct", {nf.Ct.KEY: nf.CtKey.LABELS, nf.Ct.SREG: REGISTER})
+    return _constant(label_mask(label)) + store
 
 
 def log(group: int, prefix: str) -> bytes:
     """Copy the packet to an NFLOG group (``wgmap.net.nflog``)."""
-    return expression("log", {1: group.to_bytes(2), 2: prefix})
+    return expression("log", {nf.Log.GROUP: group.to_bytes(2), nf.Log.PREFIX: prefix})
 
 
 def load_source(version: int) -> bytes:
     """Match an IP version, and load the packet's source address."""
-    place: Fields = {2: _NETWORK_HEADER, 3: _SOURCE_OFFSETS[version], 4: ADDRESS_BYTES[version]}
-    return _has_version(version) + expression("payload", {1: REGISTER} | place)
+    source = _payload(
+        nf.PayloadBase.NETWORK_HEADER, _SOURCE_OFFSETS[version], ADDRESS_BYTES[version]
+    )
+    return _has_version(version) + source
 
 
 def load_ends(version: int, ends: Sequence[End]) -> bytes:
@@ -323,7 +299,7 @@ def load_ends(version: int, ends: Sequence[End]) -> bytes:
     """
     words = ADDRESS_BYTES[version] // 4
     loads = (
-        _tuple(_ADDRESSES[end][version], _ORIGINAL, _FIRST_WORD_REGISTER + position * words)
+        _tuple(_ADDRESSES[end][version], _ORIGINAL, nf.Register.REG32_00 + position * words)
         for position, end in enumerate(ends)
     )
     return _has_version(version) + b"".join(loads)
@@ -341,7 +317,7 @@ def sent_from(prefix: IPNetwork) -> bytes:
 
 def routed_to(interface: str) -> bytes:
     """Match if the route to the packet's destination leaves through an interface."""
-    route = expression("fib", {1: REGISTER, 2: _FIB_INTERFACE_NAME, 3: _FIB_BY_DESTINATION})
+    route = _fib(nf.FibResult.OIFNAME, nf.FibFlag.DADDR)
     return route + _is_interface(interface)
 
 
@@ -360,7 +336,7 @@ def end_is_outside(end: End, prefix: IPNetwork) -> bytes:
 
     The address must have the prefix's IP version.
     """
-    is_other = _compare(prefix.network_address.packed, _Compare.NOT_EQUAL)
+    is_other = _compare(prefix.network_address.packed, nf.CmpOp.NEQ)
     return _address(_ADDRESSES[end], _ORIGINAL, prefix) + is_other
 
 
@@ -392,47 +368,58 @@ def new_table(*, is_owned: bool = False) -> Message:
 
     With ``is_owned``, only the netlink socket that sends the message can change the table.
     """
-    return Message(_Type.NEW_TABLE, encode({2: _TABLE_OWNER if is_owned else 0}))
+    flags = nf.TableFlag.OWNER if is_owned else 0
+    return Message(nf.Msg.NEWTABLE, encode({nf.Table.FLAGS: flags}))
 
 
 def delete_table(*, is_owned: bool = False) -> list[Message]:
     """Delete a table if it exists."""
-    return [new_table(is_owned=is_owned), Message(_Type.DELETE_TABLE, b"", flags=0)]
+    return [new_table(is_owned=is_owned), Message(nf.Msg.DELTABLE, b"", flags=0)]
 
 
 def delete_counter(name: str) -> Message:
     """Delete a named counter that no rule uses."""
-    return Message(_Type.DELETE_OBJECT, encode({2: name, 3: _OBJECT_COUNTER}), flags=0)
+    fields: Fields = {nf.Obj.NAME: name, nf.Obj.TYPE: nf.ObjType.COUNTER}
+    return Message(nf.Msg.DELOBJ, encode(fields), flags=0)
 
 
 def new_counter(name: str) -> Message:
     """Create a named counter."""
-    return Message(_Type.NEW_OBJECT, encode({2: name, 3: _OBJECT_COUNTER, 4: {}}))
+    fields: Fields = {nf.Obj.NAME: name, nf.Obj.TYPE: nf.ObjType.COUNTER, nf.Obj.DATA: {}}
+    return Message(nf.Msg.NEWOBJ, encode(fields))
 
 
 def new_chain(name: str) -> Message:
     """Create a regular chain, which has no hook and is the target of jumps."""
-    return Message(_Type.NEW_CHAIN, encode({3: name}))
+    return Message(nf.Msg.NEWCHAIN, encode({nf.Chain.NAME: name}))
 
 
 def new_base_chain(chain: BaseChain, offset: int) -> Message:
     """Create a base chain. ``offset`` is added to its priority."""
-    hook: Fields = {1: chain.hook, 2: chain.priority + offset}
-    fields: Fields = {3: chain.name, 4: hook, 7: "filter", 12: _user_data(chain.comment)}
-    return Message(_Type.NEW_CHAIN, encode(fields))
+    hook: Fields = {
+        nf.ChainHook.HOOKNUM: chain.hook,
+        nf.ChainHook.PRIORITY: chain.priority + offset,
+    }
+    fields: Fields = {
+        nf.Chain.NAME: chain.name,
+        nf.Chain.HOOK: hook,
+        nf.Chain.TYPE: "filter",
+        nf.Chain.USERDATA: _user_data(chain.comment),
+    }
+    return Message(nf.Msg.NEWCHAIN, encode(fields))
 
 
 def flush_chain(name: str) -> Message:
     """Delete all rules of a chain."""
-    return Message(_Type.DELETE_RULE, encode({_RULE_CHAIN: name}), flags=0)
+    return Message(nf.Msg.DELRULE, encode({nf.Rule.CHAIN: name}), flags=0)
 
 
 def new_rule(chain: str, expressions: bytes, comment: str = "") -> Message:
     """Append a rule to a chain. The comment has at most 127 characters."""
-    body = encode({_RULE_CHAIN: chain, _RULE_EXPRESSIONS | NLA_F_NESTED: expressions})
+    body = encode({nf.Rule.CHAIN: chain, nf.Rule.EXPRESSIONS | NLA_F_NESTED: expressions})
     if comment:
-        body += attribute(_RULE_USERDATA, _user_data(comment))
-    return Message(_Type.NEW_RULE, body, netlink.NLM_F_CREATE | netlink.NLM_F_APPEND)
+        body += attribute(nf.Rule.USERDATA, _user_data(comment))
+    return Message(nf.Msg.NEWRULE, body, netlink.NLM_F_CREATE | netlink.NLM_F_APPEND)
 
 
 def _user_data(comment: str) -> bytes:
@@ -453,20 +440,20 @@ class ListedRule(NamedTuple):
 
 def is_dormant(connection: Netlink, table: str, family: Family) -> bool:
     """Return whether a table is switched off. Raises NetworkError, with ENOENT if it is missing."""
-    flags = get(connection, _Type.GET_TABLE, table, family=family)[2]  # NFTA_TABLE_FLAGS
-    return bool(int.from_bytes(flags) & _TABLE_DORMANT)
+    flags = get(connection, nf.Msg.GETTABLE, table, family=family)[nf.Table.FLAGS]
+    return bool(int.from_bytes(flags) & nf.TableFlag.DORMANT)
 
 
 def list_rules(
     connection: Netlink, table: str, family: Family = Family.INET
 ) -> Iterator[ListedRule]:
     """Yield the rules of a table, or none if it is missing. Raises NetworkError."""
-    for reply in dump(connection, _Type.GET_RULE, table, family=family):
+    for reply in dump(connection, nf.Msg.GETRULE, table, family=family):
         attributes = netlink.parse_attributes(reply)
-        chain = attributes[_RULE_CHAIN]
-        comment = attributes.get(_RULE_USERDATA, b"")[2:]  # after its type and length
+        chain = attributes[nf.Rule.CHAIN]
+        comment = attributes.get(nf.Rule.USERDATA, b"")[2:]  # after its type and length
         yield ListedRule(
-            read_string(chain), attributes.get(_RULE_EXPRESSIONS, b""), read_string(comment)
+            read_string(chain), attributes.get(nf.Rule.EXPRESSIONS, b""), read_string(comment)
         )
 
 
@@ -475,22 +462,23 @@ def list_chains(connection: Netlink, table: str, family: Family) -> Iterator[lis
 
     The kernel dumps the chains of all tables, so they are filtered here. Raises NetworkError.
     """
-    for reply in dump(connection, _Type.GET_CHAIN, table, family=family):
+    for reply in dump(connection, nf.Msg.GETCHAIN, table, family=family):
         attributes = netlink.parse_attributes(reply)
-        if read_string(attributes[1]) == table:  # NFTA_CHAIN_TABLE
+        if read_string(attributes[nf.Chain.TABLE]) == table:
             yield [attributes.get(key) for key in CHAIN_FIELDS]
 
 
 def read_counter(connection: Netlink, table: str) -> int:
     """Return the sum of the packets in all named counters of a table. Raises NetworkError."""
-    counters = map(netlink.parse_attributes, dump(connection, _Type.GET_OBJECT, table))
-    values = (netlink.parse_attributes(counter.get(4, b"")) for counter in counters)
-    return sum(int.from_bytes(value.get(2, b"")) for value in values)  # NFTA_COUNTER_PACKETS
+    counters = dump(connection, nf.Msg.GETOBJ, table)
+    packets = (netlink.nested(counter, nf.Obj.DATA, nf.Counter.PACKETS) for counter in counters)
+    return sum(map(int.from_bytes, packets))
 
 
 def read_bytes(connection: Netlink, table: str) -> dict[str, int]:
     """Return the bytes in each named counter of a table. Raises NetworkError."""
-    return {
-        read_string(netlink.nested(reply, 2)): int.from_bytes(netlink.nested(reply, 4, 1))
-        for reply in dump(connection, _Type.GET_OBJECT, table)
-    }
+    counted = {}
+    for counter in dump(connection, nf.Msg.GETOBJ, table):
+        name = read_string(netlink.nested(counter, nf.Obj.NAME))
+        counted[name] = int.from_bytes(netlink.nested(counter, nf.Obj.DATA, nf.Counter.BYTES))
+    return counted

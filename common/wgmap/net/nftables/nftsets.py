@@ -2,8 +2,7 @@
 
 The program nft needs milliseconds for a change, and this needs a tenth of one. An interval set gets
 slower as it grows, so there is a hash set for each prefix length: ``up4_24`` holds the network
-addresses of the IPv4 /24 prefixes of the group "up". Constants have the names of
-linux/netfilter/nfnetlink.h and nf_tables.h.
+addresses of the IPv4 /24 prefixes of the group "up".
 """
 
 import ipaddress
@@ -15,30 +14,12 @@ from enum import IntEnum
 from typing import NamedTuple
 
 from wgmap.addresses import IPNetwork
+from wgmap.net import netfilter as nf
 from wgmap.net import netlink
 from wgmap.net.netlink import NLA_F_NESTED, NLM_F_CREATE, Netlink, attribute, string_attribute
 
 MAX_BATCH = 1_000  # elements in a transaction; it must fit the socket's default send buffer
-_NFNL_MSG_BATCH_BEGIN = 16
-_NFNL_MSG_BATCH_END = 17
-_NFNL_SUBSYS_NFTABLES = 10
-_NFT_MSG_NEWTABLE = 0
-NEW_SET = 9  # NFT_MSG_NEWSET
-_NFT_MSG_GETSET = 10
-NEW_ELEMENTS = 12  # NFT_MSG_NEWSETELEM
-GET_ELEMENTS = 13  # NFT_MSG_GETSETELEM
-DELETE_ELEMENTS = 14  # NFT_MSG_DELSETELEM
-_NFT_MSG_GETGEN = 16
-_NFTA_GEN_ID = 1
-_NFTA_TABLE = 1  # the table's name, in each of these messages
-_NFTA_SET_NAME = 2  # also in messages about elements
-_NFTA_SET_KEY_TYPE = 4
-_NFTA_SET_KEY_LEN = 5
-_NFTA_SET_ID = 10
-_NFTA_SET_ELEM_LIST_ELEMENTS = 3
-_NFTA_LIST_ELEM = 1
-_NFTA_SET_ELEM_KEY = 1
-_NFTA_DATA_VALUE = 1
+_TABLE_NAME = nf.Table.NAME  # Messages about a table's contents name it by the same attribute.
 _NFGENMSG = struct.Struct("!BBH")  # family, version, resource ID
 KEY_TYPES = {4: 7, 6: 8}  # nft's numbers for ipv4_addr and ipv6_addr
 ADDRESS_BYTES = {4: 4, 6: 16}  # by IP version
@@ -110,7 +91,7 @@ class Element(NamedTuple):
 class Message(NamedTuple):
     """One change of a table: the message's type, and its attributes after the table's name."""
 
-    kind: int
+    kind: nf.Msg
     attributes: bytes
     flags: int = NLM_F_CREATE
 
@@ -118,18 +99,18 @@ class Message(NamedTuple):
 def commit(connection: Netlink, tables: Mapping[str, Sequence[Message]]) -> None:
     """Change some inet tables in one transaction. Raises NetworkError."""
     requests = [
-        (kind, flags, string_attribute(_NFTA_TABLE, table) + attributes)
+        (kind, flags, string_attribute(_TABLE_NAME, table) + attributes)
         for table, messages in tables.items()
         for kind, attributes, flags in messages
     ]
     # The kernel reports every error, but success only on request.
     *others, (last_kind, last_flags, last_body) = requests
-    header = _NFGENMSG.pack(0, 0, _NFNL_SUBSYS_NFTABLES)
+    header = _NFGENMSG.pack(0, 0, nf.Subsystem.NFTABLES)
     connection.ask(
-        netlink.request(_NFNL_MSG_BATCH_BEGIN, 0, header),
+        netlink.request(nf.Batch.BEGIN, 0, header),
         *(_request(*request) for request in others),
         _request(last_kind, last_flags | netlink.NLM_F_ACK, last_body),
-        netlink.request(_NFNL_MSG_BATCH_END, 0, header),
+        netlink.request(nf.Batch.END, 0, header),
     )
 
 
@@ -142,7 +123,7 @@ def update(connection: Netlink, table: str, elements: Sequence[Element]) -> None
         batch = elements[start : start + MAX_BATCH]
         sets = dict.fromkeys(PrefixSet.of(element.group, element.prefix) for element in batch)
         messages = [
-            Message(_NFT_MSG_NEWTABLE, b""),
+            Message(nf.Msg.NEWTABLE, b""),
             *(new_set(prefix_set, number) for number, prefix_set in enumerate(sets, 1)),
             *change_elements(batch),
         ]
@@ -152,12 +133,12 @@ def update(connection: Netlink, table: str, elements: Sequence[Element]) -> None
 def new_set(prefix_set: PrefixSet, number: int) -> Message:
     """Create a set if it is missing. ``number`` must be unique among a table's new sets."""
     attributes = (
-        string_attribute(_NFTA_SET_NAME, prefix_set.name),
-        attribute(_NFTA_SET_KEY_TYPE, KEY_TYPES[prefix_set.version].to_bytes(4)),
-        attribute(_NFTA_SET_KEY_LEN, ADDRESS_BYTES[prefix_set.version].to_bytes(4)),
-        attribute(_NFTA_SET_ID, number.to_bytes(4)),
+        string_attribute(nf.Set.NAME, prefix_set.name),
+        attribute(nf.Set.KEY_TYPE, KEY_TYPES[prefix_set.version].to_bytes(4)),
+        attribute(nf.Set.KEY_LEN, ADDRESS_BYTES[prefix_set.version].to_bytes(4)),
+        attribute(nf.Set.ID, number.to_bytes(4)),
     )
-    return Message(NEW_SET, b"".join(attributes))
+    return Message(nf.Msg.NEWSET, b"".join(attributes))
 
 
 def change_elements(elements: Iterable[Element]) -> Iterator[Message]:
@@ -166,30 +147,34 @@ def change_elements(elements: Iterable[Element]) -> Iterator[Message]:
     for element in elements:
         by_set[PrefixSet.of(element.group, element.prefix)].append(element)
     for prefix_set, members in by_set.items():
-        name = string_attribute(_NFTA_SET_NAME, prefix_set.name)
+        name = string_attribute(nf.SetElemList.SET, prefix_set.name)
         for start in range(0, len(members), MAX_BATCH):  # An attribute has at most 64 KiB.
             batch = members[start : start + MAX_BATCH]
             # Deleting a missing element would abort the transaction, so those are added first too.
-            yield Message(NEW_ELEMENTS, name + _encode_elements(batch))
+            yield Message(nf.Msg.NEWSETELEM, name + _encode_elements(batch))
             if absent := [element for element in batch if not element.is_present]:
-                yield Message(DELETE_ELEMENTS, name + _encode_elements(absent))
+                yield Message(nf.Msg.DELSETELEM, name + _encode_elements(absent))
 
 
 def _encode_elements(elements: Iterable[Element]) -> bytes:
+    # Python 3.11 reads an enum's member slowly, so that stays out of the loop.
+    value_type = nf.Data.VALUE
+    key_type = nf.SetElem.KEY | NLA_F_NESTED
+    element_type = nf.List.ELEM | NLA_F_NESTED
     encoded = []
     for element in elements:
-        value = attribute(_NFTA_DATA_VALUE, element.prefix.network_address.packed)
-        key = attribute(_NFTA_SET_ELEM_KEY | NLA_F_NESTED, value)
-        encoded.append(attribute(_NFTA_LIST_ELEM | NLA_F_NESTED, key))
-    return attribute(_NFTA_SET_ELEM_LIST_ELEMENTS | NLA_F_NESTED, b"".join(encoded))
+        value = attribute(value_type, element.prefix.network_address.packed)
+        key = attribute(key_type, value)
+        encoded.append(attribute(element_type, key))
+    return attribute(nf.SetElemList.ELEMENTS | NLA_F_NESTED, b"".join(encoded))
 
 
 def list_sets(connection: Netlink, table: str) -> list[PrefixSet]:
     """Return the prefix sets of a table. Raises NetworkError, with ENOENT if there is no table."""
     prefix_sets = []
-    for reply in dump(connection, _NFT_MSG_GETSET, table):
+    for reply in dump(connection, nf.Msg.GETSET, table):
         attributes = netlink.parse_attributes(reply)
-        name = netlink.read_string(attributes[_NFTA_SET_NAME])
+        name = netlink.read_string(attributes[nf.Set.NAME])
         match = _SET_NAME.fullmatch(name)
         if match and int(match[3]) <= 8 * ADDRESS_BYTES[int(match[2])]:
             prefix_sets.append(PrefixSet(match[1], int(match[2]), int(match[3])))
@@ -208,7 +193,7 @@ def list_prefixes(connection: Netlink, table: str, prefix_set: PrefixSet) -> Ite
 def list_keys(connection: Netlink, table: str, name: str) -> Iterator[bytes]:
     """Yield the keys in a set. Raises NetworkError, with ENOENT if there is no such set."""
     for element in list_elements(connection, table, name):
-        yield netlink.nested(element, _NFTA_SET_ELEM_KEY, _NFTA_DATA_VALUE)
+        yield netlink.nested(element, nf.SetElem.KEY, nf.Data.VALUE)
 
 
 def list_elements(connection: Netlink, table: str, name: str) -> Iterator[bytes]:
@@ -216,37 +201,45 @@ def list_elements(connection: Netlink, table: str, name: str) -> Iterator[bytes]
 
     Raises NetworkError, with ENOENT if there is no such set.
     """
-    for reply in dump(connection, GET_ELEMENTS, table, string_attribute(_NFTA_SET_NAME, name)):
-        elements = netlink.nested(reply, _NFTA_SET_ELEM_LIST_ELEMENTS)
+    selector = string_attribute(nf.SetElemList.SET, name)
+    for reply in dump(connection, nf.Msg.GETSETELEM, table, selector):
+        elements = netlink.nested(reply, nf.SetElemList.ELEMENTS)
         for _, element in netlink.iter_attributes(elements):
             yield element
 
 
 def dump(
-    connection: Netlink, kind: int, table: str, selector: bytes = b"", family: Family = Family.INET
+    connection: Netlink,
+    kind: nf.Msg,
+    table: str,
+    selector: bytes = b"",
+    family: Family = Family.INET,
 ) -> list[bytes]:
     """Return the attributes of each object of one kind in a table. Raises NetworkError."""
-    attributes = string_attribute(_NFTA_TABLE, table) + selector
+    attributes = string_attribute(_TABLE_NAME, table) + selector
     request = _request(kind, netlink.NLM_F_DUMP, attributes, family)
     return [reply[_NFGENMSG.size :] for reply in connection.ask(request)]
 
 
 def get(
-    connection: Netlink, kind: int, table: str, selector: bytes = b"", family: Family = Family.INET
+    connection: Netlink,
+    kind: nf.Msg,
+    table: str,
+    selector: bytes = b"",
+    family: Family = Family.INET,
 ) -> netlink.Attributes:
     """Return an nftables object's attributes. Raises NetworkError, with ENOENT if missing."""
-    attributes = string_attribute(_NFTA_TABLE, table) + selector
+    attributes = string_attribute(_TABLE_NAME, table) + selector
     (reply,) = connection.ask(_request(kind, netlink.NLM_F_ACK, attributes, family))
     return netlink.parse_attributes(reply, _NFGENMSG.size)
 
 
 def read_generation(connection: Netlink) -> int:
     """Return the ruleset's generation, which each transaction raises. Raises NetworkError."""
-    (reply,) = connection.ask(_request(_NFT_MSG_GETGEN, netlink.NLM_F_ACK, b""))
-    return int.from_bytes(netlink.parse_attributes(reply, _NFGENMSG.size)[_NFTA_GEN_ID])
+    (reply,) = connection.ask(_request(nf.Msg.GETGEN, netlink.NLM_F_ACK, b""))
+    return int.from_bytes(netlink.parse_attributes(reply, _NFGENMSG.size)[nf.Gen.ID])
 
 
-def _request(kind: int, flags: int, attributes: bytes, family: Family = Family.INET) -> bytes:
-    # The subsystem is the upper byte of a message's type.
-    message_type = _NFNL_SUBSYS_NFTABLES << 8 | kind
+def _request(kind: nf.Msg, flags: int, attributes: bytes, family: Family = Family.INET) -> bytes:
+    message_type = nf.Subsystem.NFTABLES << 8 | kind
     return netlink.request(message_type, flags, _NFGENMSG.pack(family, 0, 0) + attributes)
