@@ -221,7 +221,7 @@ def _minor(python: str) -> int:
 
 
 def main() -> None:
-    """Build what the command line asks for."""
+    """Build the agent's or the server's package, or stage the agent's files for the image."""
     parser = argparse.ArgumentParser(description=__doc__)
     commands = parser.add_subparsers(dest="command", required=True)
     agent = commands.add_parser("agent", help="the agent's package, for all distributions")

@@ -97,7 +97,7 @@ def router(lab: Lab) -> Iterator[Router]:
 
 
 def peer(lab: Lab) -> Any:
-    """Return what the server knows about the router."""
+    """Return the server's view of the router as a peer."""
     return json.loads(lab.wgmap("peer", "show", NAME, "--json"))
 
 

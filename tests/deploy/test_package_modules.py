@@ -38,7 +38,7 @@ def test_the_agent_needs_nothing_that_must_be_compiled() -> None:
 
 
 def test_the_dependencies_of_every_python_and_architecture_are_followed() -> None:
-    """The lock is resolved for one Python, so it could lack what only another one needs."""
+    """The lock is resolved for one Python, so it could lack another Python's dependency."""
     for name in wheels.locked():
         texts = metadata.requires(name) or []
         for python, machine in product(package.PYTHONS.values(), wheels.MACHINES.values()):
@@ -95,7 +95,7 @@ class Installed:
         return [line.split()[-1] for line in printed.splitlines() if "restart" in line]
 
     def release(self) -> str:
-        """Return what the module says in a child process, as the server starts one."""
+        """Return ``wgmap.release`` as read in a child process like those of the server."""
         command = self.python, "-P", "-c", "import wgmap; print(wgmap.release, end='')"
         return subprocess.check_output(command, text=True, env={})
 

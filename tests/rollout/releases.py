@@ -62,7 +62,7 @@ def _digest() -> str:
 
 
 def _build(work: Path) -> Path:
-    """Build what the machines need into a new directory below ``work``, and return that."""
+    """Build both releases' packages in a new directory below ``work``, and return its path."""
     directory = work / "packages"
     directory.mkdir()
     caches = f"WGMAP_ROOTS={suites.CACHE}", f"WGMAP_WHEELS={suites.CACHE}/wheels"

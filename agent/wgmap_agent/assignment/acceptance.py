@@ -11,7 +11,8 @@ An operator's token may be stolen, so the servers get no say about the host's ot
 - The host follows into another tenant only if it was moved there from its present one, because any
   tenant can enrol a key that is free.
 - A signed host takes only settings that its certificate allows (``certified``), and never moves.
-  A directly connected network is no reason for it to refuse a part of the certified overlay.
+  It adopts the certified overlay before ``decide`` runs (``certified.conform``). The first rule
+  checks only an overlay's new parts, so a directly connected network is no obstacle to that one.
 
 A refused address or network is left out, and the others are used. For example, a host on the LAN
 192.168.1.0/24 that offers nothing is assigned 10.0.0.5/32 and 192.168.1.0/24. It takes the address,
@@ -152,7 +153,10 @@ def _check_overlay(
     prefixes: tuple[IPNetwork, ...],
     local: Collection[IPNetwork],
 ) -> None:
-    """Raise ConfigError if the new parts of an overlay would hide a local network."""
+    """Raise ConfigError if the new parts of an overlay would hide a local network.
+
+    A signed host's certified overlay is never new: ``certified.conform`` has put it in ``config``.
+    """
     if files.sets("agent", "overlay"):
         return
     kept = (*config.underlay.local_networks, *prefixes, *overlaps.offered(config, (), local))

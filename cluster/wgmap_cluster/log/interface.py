@@ -6,6 +6,9 @@ A server proposes opaque bytes, which Raft calls a *command* and wgmap fills wit
 ``etcd.log.EtcdLog``, and docs/internals/replication.md lists their guarantees. A *quorum* is a
 majority of the servers on the first, and of etcd's members on the second.
 
+Only in ``OperatorsLog.submit`` does "command" mean something else: a request of ``state.commands``,
+such as to enrol a peer. A server turns that request into rows, and passes those to ``propose``.
+
 Every ``deadline_s`` is a timeout in seconds. Except in ``ask``, the log adds
 ``LogStatus.extension_s`` to it, which is 0 unless disks or paths are slow.
 """
@@ -191,7 +194,7 @@ class ReplicatedLog(LogReader, Protocol):
         ...
 
     async def propose(self, command: bytes, deadline_s: float = 1.5) -> Proposal:
-        """Commit a command and wait until it is applied here. Any server can propose.
+        """Commit a command (encoded rows), and wait until it is applied here. Any server may call.
 
         Returns within ``deadline_s``. An APPLIED command is on the disks of a quorum and applied
         on this server. Raises ValueError if the command exceeds MAX_ENTRY_BYTES.

@@ -140,7 +140,9 @@ class Verdict(Struct, frozen=True, dict=True, cache_hash=True):
     inbound: tuple[Flow, ...] = ()  # that the peer may open at the agent
     outbound: tuple[Flow, ...] = ()  # that the agent may open at the peer
     is_unrestricted: bool = False  # There is no policy.
-    # If the peer is a gateway: its pools, and the verdict about it without its devices.
+    # Only ``policy.groups`` sets these two, if the peer is a gateway. Its *pools* are the networks
+    # from which its devices have their addresses. The flows above then include those of the devices
+    # (``Access.pool_profile``), and ``without_devices`` has only the gateway's own.
     pools: tuple[PackedPrefix, ...] = ()
     without_devices: "Verdict | None" = None
 
@@ -152,7 +154,11 @@ class Verdict(Struct, frozen=True, dict=True, cache_hash=True):
     def grants(self, prefix: PackedPrefix, spec: PeerSpec) -> str | None:
         """Return the grants for one of the peer's prefixes, or None if the policy hides it.
 
-        The peer's own addresses are never hidden, because its ICMP errors come from them.
+        A hidden prefix gets no record, whereas NOTHING yields a record that allows no traffic. The
+        peer's own addresses are never hidden, because its ICMP errors come from them.
+
+        Of a gateway's prefixes, only the pools get the rights of its devices. Its own addresses and
+        LANs are judged by ``without_devices``, even if they lie inside a pool.
         """
         if self.is_unrestricted:
             return EVERYTHING
@@ -165,7 +171,9 @@ class Verdict(Struct, frozen=True, dict=True, cache_hash=True):
         grants = self.without_devices.grants(prefix, replace(spec, prefixes=others))
         around = (pool for pool in self.pools if covers(pool, prefix))
         if grants is None and any(self._grants_among(pool, spec.prefixes) for pool in around):
-            return NOTHING  # Without a record, a LAN would get the grants of the pool around it.
+            # Say the pool 10.1.0.0/16 has grants, and the LAN 10.1.2.0/24 has none. If the LAN
+            # were hidden, the agent would match its packets with the pool's record, and admit them.
+            return NOTHING
         return grants
 
     def _grants_among(self, prefix: PackedPrefix, enrolled: tuple[PackedPrefix, ...]) -> str | None:
@@ -209,6 +217,11 @@ def _network_grants(verdict: Verdict) -> list[_NetworkGrants]:
 
 
 def _reply_grant(flow: Flow) -> str:
+    """Return the grant that lets the peer answer the connections of an outbound flow.
+
+    It names no network, because it admits only answers to connections that the agent has opened.
+    The peer's filter decides which of those may be opened.
+    """
     return str(Grant(flow.service, is_reply=True))
 
 
@@ -263,8 +276,11 @@ class Access:
     def pool_profile(self, tags: frozenset[str], pools: tuple[PackedPrefix, ...]) -> Profile:
         """Return the cached ACL attributes (tags and address pools) of a group's devices together.
 
-        They can have thousands of tags, and cached verdicts keep outdated profiles in memory. So
-        the verdict cache is cleared whenever too many tags have accumulated.
+        ``policy.groups`` evaluates this profile like one more peer, and merges the result into the
+        verdict about the group's gateway.
+
+        The devices can have thousands of tags, and cached verdicts keep outdated profiles in
+        memory. So the verdict cache is cleared whenever too many tags have accumulated.
         """
         profile = self._pool_profiles.get((tags, pools))
         if profile is None:

@@ -6,7 +6,8 @@ rows, or a snapshot of all rows if the responder is new or too far behind.
 
 Both yield ``Effects``, a summary of what has changed for agents, from which ``notifier`` decides
 whom to notify. For a snapshot they are found by comparing the old tables with the new ones.
-Start reading at ``StreamConsumer.apply``.
+Gateways are not notified about their devices. They poll the ``ChangeFeed``, a list of the recently
+changed prefixes, which is filled here too. Start reading at ``StreamConsumer.apply``.
 """
 
 from collections import Counter
@@ -71,7 +72,9 @@ def _collect_effects(tables: Tables, row: Row, effects: Effects) -> None:  # noq
         case Mapping() as mapping:
             _collect_mapping_effects(tables, mapping.key, None if deleted else mapping, effects)
         case Proof(number) if not deleted:
-            effects.changed[number] = None  # A new proof comes without a new Map-Version.
+            # A signed host's signature of its data key. Its records carry that proof, but a new one
+            # changes no ``Mapping`` row, so the case above would not notice it.
+            effects.changed[number] = None
         case Server() | SigningKey():
             effects.changed[SERVER_SET] = None
         case Revocation(number) as revocation if number not in tables.revocations:
@@ -112,6 +115,8 @@ def _collect_peer_effects(
     tables: Tables, number: PeerNumber, new: Peer | None, effects: Effects
 ) -> None:
     old = tables.peers.get(number)
+    # Any change of the row may change the peer's assignment. Only an agent that has sent a status
+    # report is a candidate; ``outbox`` compares that report with the assignment before it sends.
     if new is not None and new.report is not None:
         effects.reassigned_peers[number] = None
     effects.reassigned_peers |= dict.fromkeys(tables.groups.members(number))
@@ -142,7 +147,8 @@ def _affected_groups(tables: Tables, old: object, new: object) -> Iterator[Peer]
         if peer.spec.as_group is not None:
             yield peer
         elif peer.spec.is_device and peer.spec.group in tables.peers:
-            # Only the first and the last device with a tag change the tags of the pool.
+            # Other hosts see a group's devices as one peer, the *pool*, which has all their tags
+            # (``policy.groups``). So only the first and the last device with a tag change that set.
             counts = tables.groups.device_tags(peer.spec.group)
             critical_count = 1 if peer is old else 0
             if any(counts.get(tag, 0) == critical_count for tag in peer.spec.tags):
@@ -150,7 +156,10 @@ def _affected_groups(tables: Tables, old: object, new: object) -> Iterator[Peer]
 
 
 def _given_rights(peer: Peer) -> object:
-    """Return the fields of a group's or a device's row on which the members' grants depend."""
+    """Return the fields of a group's or a device's row on which the members' grants depend.
+
+    These are the spec, with its tags and prefixes, and for a group also whether it is active.
+    """
     return peer.spec, peer.spec.is_device or peer.is_active
 
 
@@ -198,6 +207,8 @@ class StreamConsumer:
 
     A snapshot is loaded into separate tables. The current tables stay in use, unchanged, until it
     is complete. They are then *retired*: compared with the new tables and freed, in small steps.
+    ``apply`` only swaps the tables. Its caller, ``Service``, passes the old ones to ``retire``,
+    because it knows which peers have subscribers.
     """
 
     def __init__(self, relay: PublicKey | None) -> None:

@@ -1,4 +1,4 @@
-"""Says who owns a public key, for peers and servers alike.
+"""Finds the peers and map servers that use a public key.
 
 A restore admits each peer anew. If a server could join with a key that a peer may not share with a
 server, the cluster's backups would be refused on that server. So all rules ask ``owners_of_key``.

@@ -53,9 +53,9 @@ class Connection(ClientSocket):
     def __init__(self, accepted: socket.socket, remote: Endpoint, now: float) -> None:
         super().__init__(accepted, remote, now)
         self.block = source_of(remote.address, port=remote.port)
-        self.endpoint: Endpoint | None = None  # from which WireGuard gets its messages
+        self.endpoint: Endpoint | None = None  # on loopback; WireGuard sees it as the client's
         self.tenant = DEFAULT_TENANT  # until it is claimed
-        self.tunnel = 0
+        self.tunnel = 0  # identifies the control tunnel inside: a hash of its key, once claimed
         self.credit_bytes = ANONYMOUS_CREDIT_BYTES
         self.answered_at = now  # by WireGuard, once the connection is admitted
         self.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, MAX_UNSENT_BYTES)
@@ -105,7 +105,11 @@ class Connections(Acceptor[Connection]):
             connection.credit_bytes = min(credit_bytes, ADMITTED_CREDIT_BYTES)
 
     def on_owners(self, owners: Mapping[Endpoint, Owner]) -> None:
-        """Assign connections to their tunnels' tenants, and close those over a tenant's quota."""
+        """Assign connections to their tunnels' tenants, and close those over a tenant's quota.
+
+        Each connection passes its packets to WireGuard from a loopback address and port of its own,
+        its *endpoint*. ``owners`` has the tenant and control tunnel that WireGuard sees at each.
+        """
         endpoints = {owner.tunnel: endpoint for endpoint, owner in owners.items()}
         held = Counter[TenantId]()
         for _, connection in self._admitted:

@@ -7,6 +7,10 @@ in which every sender has a quota.
 A part names its message by a digest. A sender therefore keeps no state, and the parts of a repeated
 message fill the gaps of its earlier copies. An old part can complete no other message, so nothing
 has to expire.
+
+Agents and servers send parts of at most SMALL_PACKET_BYTES (432), which no forged path MTU can make
+the kernel fragment. PACKET_BYTES (1,232) is the largest part that a receiver accepts, and the unit
+in which rate limits count a message (``packet_count``).
 """
 
 import struct

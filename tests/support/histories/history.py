@@ -1,4 +1,4 @@
-"""Records what clients asked and were told, and compares that with what took effect.
+"""Records clients' requests and answers, and compares them with the commands that took effect.
 
 Each command that takes effect leaves one row in the audit trail. The trail thus gives the order of
 effects, and the checks need no search for a linearization. Time is a counter of events.

@@ -13,8 +13,13 @@ A peer must not keep its access by suppressing the records about it, yet an outa
 must take no access away. A mapping is *overdue* when the TTL of its last authoritative record has
 ended, or if it never had one. It is then refreshed in *trials* of RETRY_S each. A trial fails only
 if a server answers another lookup with authority meanwhile, which shows that there is no outage. A
-few failures in a row end the mapping. Only a host that limits the age of access rights (``Bound``)
-also ends each mapping at that age, whatever the reason.
+few failures in a row end the mapping. So ``overdue_at`` only starts trials, whereas ``confirm_by``
+is a deadline, at which the mapping ends even in an outage. A confirmed mapping has such a deadline
+only on a host that limits the age of access rights.
+
+The ``Bound`` holds that limit, and one saved time: when a quorum last confirmed the oldest mapping.
+This module advances the time. While it is older than the limit, the agent refuses mappings without
+authority, also the *known peers*: its saved cache of the mappings of peers that it has reached.
 
 Grants have no version, so a delayed notification, or a server that lags, can replace newer ones.
 New grants are therefore *tentative*, and refreshed, until a server has repeated them after the
@@ -65,7 +70,7 @@ class Subscription:
     cached_at: float = -NEVER  # when it was last added to the known peers
     unconfirmed_count: int = 0  # non-authoritative mappings since the last authoritative one
     refresh_count: int = 0  # refreshes since the last one that added a server
-    overdue_at: float = -NEVER
+    overdue_at: float = -NEVER  # the end of the last authoritative TTL; trials begin then
     trial_began_at: float = NEVER  # NEVER: No trial is under way.
     failed_trials: int = 0  # in a row
     tentative_since: float = NEVER  # NEVER: A server has repeated the grants.
@@ -149,7 +154,8 @@ class Subscriptions:
             if server not in subscription.servers or len(subscription.servers) >= WANTED_SERVERS:
                 subscription.refresh_count = 0
                 self._timers.cancel(self._refresh, mapping.key)
-            # Not ``now``: an outdated message brings the mapping that the tunnel had before.
+            # Not ``now``: a tunnel ignores a message with an older Map-Version. The caller then
+            # passes the mapping that the tunnel already had, which that message has not confirmed.
             subscription.confirmed_at = mapping.confirmed
             subscription.confirm_by = self._end_of_rights(mapping.key, mapping.confirmed)
             delay_s = self._on_confirmed(subscription, server)
@@ -243,8 +249,10 @@ class Subscriptions:
     def _update_bound(self, now: float, former_answer_at: float) -> None:
         """Periodically record when a quorum last confirmed the access rights of all peers.
 
-        That is the time of the oldest mapping. It advances only after a new authoritative answer,
-        or else the expiry of that mapping would advance it, and let its peer in again.
+        That is the time of the oldest mapping. It advances only after a new authoritative answer.
+        Otherwise, in an outage, the oldest mapping would expire and leave the table, and the next
+        oldest would set the time. The bound would then count as fresh, and the agent would accept
+        the expired peer again from a server without a quorum.
         """
         answer_at = self._lookups.authoritative_at
         if answer_at > former_answer_at:
