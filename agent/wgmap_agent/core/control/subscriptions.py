@@ -9,13 +9,16 @@ address changes cannot afford that: if its peer has moved too, neither can reach
 a server can tell them where to send. So after a move, the subscriptions of all peers with a session
 count as lost (``void``).
 
-A peer must not keep its access by suppressing the records about it, yet an outage of the servers
-must take no access away. A mapping is *overdue* when the TTL of its last authoritative record has
-ended, or if it never had one. It is then refreshed in *trials* of RETRY_S each. A trial fails only
-if a server answers another lookup with authority meanwhile, which shows that there is no outage. A
-few failures in a row end the mapping. So ``overdue_at`` only starts trials, whereas ``confirm_by``
-is a deadline, at which the mapping ends even in an outage. A confirmed mapping has such a deadline
-only on a host that limits the age of access rights.
+A peer may be able to suppress the records about it, for example if it routes our packets to the
+servers and drops some. It must not keep its access that way, yet an outage of the servers must take
+no access away.
+
+A mapping is *overdue* when the TTL of its last authoritative record has ended, or if it never had
+one. It is then refreshed in *trials* of RETRY_S each. A trial fails only if a server answers
+another lookup with authority meanwhile, which shows that there is no outage. A few failures in a
+row end the mapping. So ``overdue_at`` only starts trials, whereas ``confirm_by`` is a deadline, at
+which the mapping ends even in an outage. A confirmed mapping has such a deadline only on a host
+that limits the age of access rights.
 
 The ``Bound`` holds that limit, and one saved time: when a quorum last confirmed the oldest mapping.
 This module advances the time. While it is older than the limit, the agent refuses mappings without
