@@ -8,14 +8,36 @@ also open the way for each other.
 =========  ========================================================  ====================
 state      meaning                                                   when no answer comes
 =========  ========================================================  ====================
-ASSUMED    The endpoint is used without proof, which saves a round   SEARCHING
-           trip. A contact begins here unless it expects a NAT.
+ASSUMED    The endpoint is used without proof, which saves a round   SEARCHING, or after
+           trip. A contact begins here unless it expects a NAT.      silence CHECKING
 CHECKING   The endpoint is used, while it or another one is probed.  SEARCHING
-SEARCHING  All endpoints are probed. Only one packet travels early.  each endpoint in turn
+SEARCHING  All endpoints are probed. Of the packets that wait for    each endpoint in turn
+           the tunnel, only the oldest is sent early, as the probe.
+           The others wait for its acknowledgement (``flows``).
 CONFIRMED  The peer has answered from the endpoint in use.           CHECKING
 =========  ========================================================  ====================
 
-WireGuard also changes the endpoint by itself: it sends to the source of the peer's last packet.
+An answer can be missing in two ways. A *timeout* of an early packet or a handshake takes ASSUMED
+and CHECKING to SEARCHING. *Silence* means that data in an established tunnel gets no reply. That
+may be harmless, so ASSUMED and CONFIRMED only go to CHECKING, which probes the endpoint in use.
+
+On a relay, or with ``expects_nat``, silence leads straight to SEARCHING. Callers set that argument
+if either end is known to be behind a NAT, or our network is so restricted that it may allow only
+the way to the servers (``Tunnel.expects_nat``). A single endpoint is then unlikely to work.
+
+Leaving a relay
+---------------
+WireGuard also changes the endpoint by itself: it sends to the source of the peer's last packet. So
+one late packet through the relay takes it back there, and its own packets then take the peer back.
+A ``Path`` only records what is wanted, and other modules act on that:
+
+1. A direct endpoint answers. ``on_answer`` makes it the ``endpoint``, which the reconciler writes
+   to WireGuard, and notes the relay in ``abandoned_relay``.
+2. ``Tunnels`` reads that attribute, has nftables drop our packets to the relay for
+   ``RELAY_BLOCK_S``, and then clears it.
+3. If a later dump shows WireGuard on the relay all the same, ``on_interface_dump`` keeps the direct
+   ``endpoint`` of a CONFIRMED path, and step 2 is repeated. The reconciler has seen the same dump,
+   finds that WireGuard differs from ``endpoint``, and writes that again.
 """
 
 from collections.abc import Callable
@@ -176,7 +198,9 @@ class Path:
         if changed and not needs_relay and all(map(self._is_relay, changed)):
             return False  # Each server names its own relay.
         if expects_nat or self.is_relayed:
-            self.search()  # The endpoint in use stays, because no server may know it.
+            # The endpoint in use stays even if it is not advertised. A NAT may have opened that
+            # port for us alone, and then it works although the servers have never seen it.
+            self.search()
             return True
         # An endpoint that still exists is left only when the best one has answered.
         self._use(now, self.endpoint if self.endpoint in endpoints else endpoints[0])
@@ -244,7 +268,10 @@ class Path:
         return is_changed
 
     def on_interface_dump(self, now: float, asked: float, endpoint: Endpoint | None) -> None:
-        """Adopt the peer's endpoint from a WireGuard dump that was requested at ``asked``."""
+        """Adopt the peer's endpoint from a WireGuard dump that was requested at ``asked``.
+
+        A relay does not replace a confirmed direct endpoint: see "Leaving a relay" above.
+        """
         if endpoint is None or asked < self.changed_at + HOLD_S:
             return
         if self.is_relayed or not self._is_relay(endpoint):
