@@ -15,7 +15,8 @@ from support.ansible_plugins import load, run_module
 from support.processes.ansible import MACHINE
 
 PACKAGES = load("filter", "packages")
-AGENT, SERVER = "wgmap-agent", "wgmap-server"
+AGENT = "wgmap-agent"
+SERVER = "wgmap-server"
 ARCHITECTURES = ("amd64", "arm64")
 SYSTEMS = {  # distribution and Python, by suite
     "bookworm": ("debian12", "3.11"),

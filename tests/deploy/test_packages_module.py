@@ -20,7 +20,8 @@ pytestmark = [
 PACKAGES = load("modules", "packages")
 NAME = "wgmap-example"
 VERSIONS = ["1.0-1+py313.311", "1.0-1+py311"]
-LISTS, ARCHIVES = "var/lib/apt/lists", "var/cache/apt/archives"
+LISTS = "var/lib/apt/lists"
+ARCHIVES = "var/cache/apt/archives"
 
 
 @pytest.fixture

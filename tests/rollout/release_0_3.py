@@ -29,7 +29,8 @@ def packages() -> Path:
 
 def _build(work: Path) -> Path:
     """Build the packages into a new directory below ``work``, and return it."""
-    source, directory = work / "source", work / "packages"
+    source = work / "source"
+    directory = work / "packages"
     source.mkdir()
     directory.mkdir()
     run("git", "-C", REPOSITORY, "archive", f"--output={work}/source.tar", COMMIT)
