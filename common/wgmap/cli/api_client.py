@@ -2,6 +2,7 @@
 
 import http.client
 import json
+import re
 import ssl
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -9,7 +10,7 @@ from contextlib import contextmanager, suppress
 from http import HTTPStatus
 from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
-from urllib.parse import quote, urlencode, urlsplit
+from urllib.parse import parse_qs, quote, urlencode, urlsplit
 
 from wgmap import text
 from wgmap.cli.progress import Progress
@@ -34,6 +35,7 @@ MAX_RESPONSE_BYTES = 1 << 30  # A list of 100,000 peers or mappings has about 30
 # The header that marks a change which another server may have made already. If all of its values
 # are in effect, the server then answers 200 although If-Match names the state before the change.
 REPETITION = "Wgmap-Repetition"
+_NEXT_LINK = re.compile(r'\?([^?>]*)>; rel="next"')  # finds the query of the next page
 _ERRORS_BY_STATUS: dict[int, type[WgmapError]] = {
     ConfigError.http_status: ConfigError,
     NotFoundError.http_status: NotFoundError,
@@ -48,6 +50,14 @@ _ERRORS_BY_STATUS: dict[int, type[WgmapError]] = {
 Values: TypeAlias = Mapping[str, Any]
 Headers: TypeAlias = dict[str, str]
 Body: TypeAlias = bytes | Iterable[bytes] | None
+
+
+class ListPage(NamedTuple):
+    """One page of a list of the API."""
+
+    rows: list[Any]
+    total: int | None  # the number of rows in all pages together, if the server tells it
+    after: str | None  # the cursor for the next page; None on the last page
 
 
 class _UnixConnection(http.client.HTTPConnection):
@@ -160,6 +170,17 @@ class Client:
         """Send a GET request and return the JSON response."""
         with self._request("GET", with_query(path, query), None, timeout_s) as response:
             return _read_json(response)
+
+    def get_page(self, path: str, query: Values) -> ListPage:
+        """Return a page of a list, with the values of its headers Total-Count and Link."""
+        with self._request("GET", with_query(path, query), None, READ_TIMEOUT_S) as response:
+            rows = _read_json(response)
+            total = response.getheader("Total-Count", "")
+            link = _NEXT_LINK.search(response.getheader("Link", ""))
+        cursors = parse_qs(link[1]).get("after") if link else None
+        return ListPage(
+            rows, int(total) if total.isdecimal() else None, cursors[0] if cursors else None
+        )
 
     def get_if_changed(self, path: str, etag: str, timeout_s: float) -> tuple[Any, str] | None:
         """Return a JSON resource and its ETag, or None if that is still ``etag``."""
