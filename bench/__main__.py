@@ -35,6 +35,7 @@ NAMES = (
     "overload",
     "growth",
     "fleet_pages",
+    "customers",
     "engines",
     "validation",
 )
@@ -162,7 +163,9 @@ def main(
         raise click.ClickException("there are no samples of these cases")
     click.echo(report.format_table(records))
     if benchmark.x_metric:
-        report.draw_lines(out / f"{name}.png", benchmark.summary, records, benchmark.x_metric)
+        report.draw_lines(
+            out / f"{name}.png", benchmark.summary, records, benchmark.x_metric, benchmark.y_unit
+        )
     else:
         report.draw_plot(out / f"{name}.png", benchmark.summary, records)
     click.echo(f"plot: {out / name}.png", err=True)

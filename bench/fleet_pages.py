@@ -6,9 +6,10 @@ client asks them in turn over their unix sockets, and does not decode the JSON.
 
 import asyncio
 import gc
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import AsyncExitStack
 from ipaddress import IPv4Address
+from itertools import chain
 from pathlib import Path
 
 from bench.runner import Benchmark, Run
@@ -62,29 +63,42 @@ def measure(run: Run) -> Iterator[Sample]:
 async def _ask_all(directory: Path, sizes: tuple[int, ...], rounds: int) -> list[Sample]:
     samples = []
     async with AsyncExitStack() as stack:
-        gc.disable()  # as in the admin process, which collects only between requests
-        stack.callback(gc.enable)
         for size in sizes:
-            api = _make_api(directory, size)
-            await api.fleet.settle()
-            server = AdminServer(api, directory / f"{size}.sock")
-            await server.start()
-            stack.push_async_callback(server.stop)
+            replica = ReplicaClient(directory / "unused.sock")
+            api = make_api(directory, replica, chain(_rows(size), _presence(size)), stack)
+            await serve(api, directory / f"{size}.sock", stack)
         for name, query in QUERIES.items():
             for size in sizes * rounds:
                 target = f"/v1/peers?limit=100&{query.format(late=size - 150)}"
-                time_ms = 1e3 * await _time_request(directory / f"{size}.sock", target)
-                samples.append(Sample(f"{name}/{size:,} peers", "page", time_ms, "ms"))
+                time_s, answer = await time_request(directory / f"{size}.sock", target)
+                if answer.count(b'"name": "cpe-') not in (1, 100):
+                    raise WgmapError(f"{target}: neither a page nor one peer: {answer[:200]!r}")
+                samples.append(Sample(f"{name}/{size:,} peers", "page", 1e3 * time_s, "ms"))
     return samples
 
 
-def _make_api(directory: Path, size: int) -> AdminApi:
-    """Return an API whose fleet has ``size`` peers, of which two thirds are online."""
-    replica = ReplicaClient(directory / "unused.sock")
-    presence = (Presence(PeerNumber(number), number % 3 > 0, 0) for number in range(1, size + 1))
-    replica.machine.put(1, (*_rows(size), *presence), begins=True, ends=True)
+def make_api(
+    directory: Path, replica: ReplicaClient, rows: Iterable[Row], stack: AsyncExitStack
+) -> AdminApi:
+    """Return an API over these rows. The garbage collector is off until ``stack`` is closed."""
+    gc.disable()  # as in the admin process, which collects only between requests
+    stack.callback(gc.enable)
+    replica.machine.put(1, tuple(rows), begins=True, ends=True)
     config = ServerConfig(server=ServerSection(name="ms1", state_dir=directory))
     return AdminApi(config, replica.machine, replica, replica, replica.note)
+
+
+async def serve(api: AdminApi, socket: Path, stack: AsyncExitStack) -> None:
+    """Index an API's peers, and serve it on a unix socket until ``stack`` is closed."""
+    await api.fleet.settle()
+    server = AdminServer(api, socket)
+    await server.start()
+    stack.push_async_callback(server.stop)
+
+
+def _presence(size: int) -> Iterator[Presence]:
+    """Put two thirds of the peers online."""
+    return (Presence(PeerNumber(number), number % 3 > 0, 0) for number in range(1, size + 1))
 
 
 def _rows(size: int) -> Iterator[Row]:
@@ -106,8 +120,8 @@ def _rows(size: int) -> Iterator[Row]:
         yield Mapping(TenantId(tenant), prefix, PeerNumber(number), key, locators, 60, 1)
 
 
-async def _time_request(socket: Path, target: str) -> float:
-    """Return the seconds from a request to the end of its answer. Raises WgmapError."""
+async def time_request(socket: Path, target: str) -> tuple[float, bytes]:
+    """Return the seconds from a request to the end of its answer, and that answer."""
     reader, writer = await asyncio.open_unix_connection(socket)
     started_at = now()
     writer.write(f"GET {target} HTTP/1.0\r\n\r\n".encode())
@@ -115,9 +129,7 @@ async def _time_request(socket: Path, target: str) -> float:
     time_s = now() - started_at
     writer.close()
     await writer.wait_closed()
-    if answer.count(b'"name": "cpe-') not in (1, 100):
-        raise WgmapError(f"{target}: neither a full page nor one peer: {answer[:200]!r}")
-    return time_s
+    return time_s, answer
 
 
 BENCHMARK = Benchmark(

@@ -36,9 +36,10 @@ def format_target(target: Target, series: Series) -> str:
     value = median(series[target.case, target.metric])
     baseline = median(series[target.baseline, target.metric])
     verdict = "met" if target.is_met(series) else "MISSED"
+    alternative = f", or {target.always_met_up_to:g}" if target.always_met_up_to else ""
     return (
         f"{verdict}: {target.case}: {target.metric} is {_format_value(value)}; the limit is"
-        f" {target.max_ratio:g} times {_format_value(baseline)} ({target.baseline})"
+        f" {target.max_ratio:g} times {_format_value(baseline)} ({target.baseline}){alternative}"
     )
 
 
@@ -76,8 +77,13 @@ def draw_plot(path: Path, title: str, records: Sequence[Record]) -> None:
     figure.savefig(path, dpi=100)
 
 
-def draw_lines(path: Path, title: str, records: Sequence[Record], x_metric: str) -> None:
-    """Write a PNG file with the cases' medians of all metrics in the unit of ``x_metric``."""
+def draw_lines(
+    path: Path, title: str, records: Sequence[Record], x_metric: str, y_unit: str | None = None
+) -> None:
+    """Write a PNG file with the cases' medians of all metrics in one unit, over ``x_metric``.
+
+    That unit is the one of ``x_metric``, or else ``y_unit``, with which the x-axis is logarithmic.
+    """
     units = {sample.metric: sample.unit for sample, _ in records}
     series = group(records)
     cases = [case for case, metric in series if metric == x_metric]
@@ -85,12 +91,18 @@ def draw_lines(path: Path, title: str, records: Sequence[Record], x_metric: str)
     axes = figure.subplots()
     positions = [median(series[case, x_metric]) for case in cases]
     for metric, unit in units.items():
-        if unit == units[x_metric] and metric != x_metric:
+        if unit == (y_unit or units[x_metric]) and metric != x_metric:
             axes.plot(
                 positions, [median(series[case, metric]) for case in cases], "o-", label=metric
             )
-    axes.set(title=title, xlabel=f"{x_metric} ({units[x_metric]})", ylabel=units[x_metric])
-    axes.set_xlim(left=0)
+    axes.set(
+        title=title, xlabel=f"{x_metric} ({units[x_metric]})", ylabel=y_unit or units[x_metric]
+    )
+    if y_unit:
+        axes.set_xscale("log")
+        axes.set_xticks(positions, map(_format_value, positions))
+    else:
+        axes.set_xlim(left=0)
     axes.set_ylim(bottom=0)
     axes.grid(visible=True, alpha=0.2)
     axes.legend()

@@ -117,9 +117,11 @@ class Benchmark:
     """A benchmark's summary in one line, its cases by name, and its targets.
 
     With ``x_metric``, its plot has a line for each other metric of the same unit, over that one.
+    With ``y_unit`` too, the lines are the metrics of that unit, over a logarithmic axis.
     """
 
     summary: str
     cases: Mapping[str, Callable[[Run], Iterator[Sample]]]
     targets: Sequence[Target] = ()
     x_metric: str | None = None
+    y_unit: str | None = None

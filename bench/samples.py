@@ -60,6 +60,7 @@ class Target:
     baseline: str
     metric: str
     max_ratio: float
+    always_met_up_to: float = 0.0  # in the metric's unit, for a baseline that is mostly noise
 
     def was_measured(self, series: Series) -> bool:
         """Return whether the run measured both the target's case and its baseline."""
@@ -69,7 +70,9 @@ class Target:
         """Return whether the target holds. If the baseline is 0, the case must be 0 too."""
         value = median(series[self.case, self.metric])
         baseline = median(series[self.baseline, self.metric])
-        return math.isfinite(value) and value <= self.max_ratio * baseline
+        return math.isfinite(value) and value <= max(
+            self.max_ratio * baseline, self.always_met_up_to
+        )
 
 
 def first_reply_sample(case: str, round_trip_ms: float | None) -> Sample:

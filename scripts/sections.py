@@ -244,6 +244,23 @@ def _fleet_pages() -> str:
     return results.table(("query", *sizes, "ratio"), rows)
 
 
+def _customers() -> str:
+    results = _Results("customers", "answers/")
+    if not results.cases:
+        return "No results are published yet.\n"
+    timed = ("status", "first page", "page of tenants", "page by free addresses", "metrics")
+    rows = (
+        (
+            case,
+            *(f"{results.median(case, metric):.1f} ms" for metric in timed),
+            f"{results.median(case, 'lines of metrics'):,.0f}",
+        )
+        for case in results.cases
+    )
+    plot = "![The time for each answer, against the number of tenants](../pictures/customers.png)"
+    return f"{results.table(('cluster', *timed, 'lines of metrics'), rows)}\n{plot}\n"
+
+
 def _validation() -> str:
     results = _Results("validation", "routers/")
     rows = ((case, f"{results.median(case, 'CPU time'):.1f} s") for case in results.cases)
@@ -644,6 +661,7 @@ SECTIONS: dict[str, Callable[[], str]] = {
     "growth": _growth,
     "host-load": _host_load,
     "fleet-pages": _fleet_pages,
+    "customers": _customers,
     "validation": _validation,
     "engines": _engines,
     "policy": _policy,

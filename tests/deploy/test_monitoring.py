@@ -186,6 +186,14 @@ def test_each_alert_fires_on_faulty_series_and_not_on_healthy_ones(written: Cont
         A + "unreachable_peers": ("0", "1"),
     }
     cases += [case("WgmapAgentLimitReached", peer_is_off, fires=fires) for fires in (True, False)]
+    # These series begin with the outage, in the tenth minute. The other outage is two hours old.
+    late = "_ " * 10
+    without_history = {
+        S + 'tenant_peers_online{tenant="acme"}': (late + "4", late + "4"),
+        S + 'tenant_peers_offline{tenant="acme"}': (late + "6", late + "6"),
+        S + 'tenant_outage_timestamp_seconds{tenant="acme"}': (late + "540", late + "-7200"),
+    }
+    cases += [case("WgmapTenantOffline", without_history, fires=fires) for fires in (True, False)]
     for alert, series in ON_ETCD.items():
         cases += [case(alert, series, fires=fires) for fires in (True, False)]
     tests = written.directory / "wgmap/alerts_test.yml"

@@ -5,6 +5,9 @@ a tag, a group, online or offline. A page is a slice of such a list, so its cost
 the size of the fleet. Only a search for a text or a wide prefix, or a combination of facets, reads
 a whole list.
 
+After each batch of a tenant's peers, the index also computes that tenant's place in the lists of
+tenants (``rankings``). So status, metrics and a page of tenants read only the tenants they show.
+
 The index is computed from the tables and follows their changes.
 Changed peers are queued per tenant, so no tenant is delayed by, or charged for, another's indexing.
 """
@@ -22,7 +25,11 @@ from itertools import islice, product
 from operator import attrgetter
 from typing import Literal, NamedTuple, NoReturn, TypeAlias
 
+from sortedcontainers import SortedList
+
 from wgmap.identifiers import DEFAULT_TENANT, NO_PEER, PackedPrefix, PeerNumber, TenantId
+from wgmap_cluster.admin.gateway_health import serving_seat
+from wgmap_cluster.admin.rankings import NO_SEAT, Rankings, TenantEntry, Trouble, Urgency
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.pools import Pool, pool_of
 from wgmap_cluster.state.rows import (
@@ -32,6 +39,7 @@ from wgmap_cluster.state.rows import (
     Registration,
     Row,
     Tenant,
+    Token,
     filter_rows,
 )
 from wgmap_cluster.state.state import State
@@ -40,6 +48,7 @@ SETTLE_S = 1.0
 PEERS_PER_BATCH = 100  # Other requests are served between batches.
 ENTRIES_PER_BATCH = 500  # likewise in a scan, which does far less for each peer
 LOW_POOL_PERCENT = 10  # of its addresses are free
+MIN_OUTAGE_HOSTS = 3  # that must be offline, as in the alert WgmapTenantOffline
 ALL = "all"
 ONLINE = "online"
 OFFLINE = "offline"  # A host or device that was never heard, or is revoked, is neither.
@@ -134,6 +143,7 @@ class FleetEntry:
     facets: tuple[str, ...] = ()
     pool: _PoolKey = (DEFAULT_TENANT, NO_PEER)
     pool_used: int = 0
+    last_seen_s: int | None = None  # the Unix time, if the peer is under HOSTS_OFFLINE
 
 
 class PoolUsage(NamedTuple):
@@ -169,13 +179,15 @@ class Fleet:
         self._state: State | None = None  # the one that was indexed
         self._index = 0  # of the last command whose peers were marked
         self._overlay: tuple[PackedPrefix, ...] = ()
-        self._dirty: dict[
-            TenantId, dict[PeerNumber, None]
-        ] = {}  # by tenant: the peers to index again
+        # The tenants to rank again, each with its peers to index again, if any.
+        self._dirty: dict[TenantId, dict[PeerNumber, None]] = {}
         self._entries: dict[PeerNumber, FleetEntry] = {}
         self._lists: dict[_ListKey, list[FleetEntry]] = {}  # None of them is empty.
         self._pools: dict[TenantId, Pool] = {}
         self._pool_used = Counter[_PoolKey]()
+        self._last_seen: dict[TenantId, list[int]] = {}  # of each offline host, sorted; not empty
+        self._token_names = SortedList()
+        self.tenants = Rankings()  # It is replaced when the index is rebuilt.
 
     # Updates of the index.
 
@@ -195,26 +207,34 @@ class Fleet:
             await self._update_all_marked(tenant)  # An update may mark further peers.
 
     async def _update_all_marked(self, tenant: TenantId | None) -> None:
+        work = 0  # since other requests were last served; many small tenants share a time slice
         for owner in list(self._dirty) if tenant is None else [tenant]:
-            numbers = iter(list(self._dirty.get(owner, ())))
-            while batch := list(islice(numbers, PEERS_PER_BATCH)):
+            if owner not in self._dirty:
+                continue
+            numbers = list(self._dirty[owner])
+            for start in range(0, len(numbers) or 1, PEERS_PER_BATCH):
+                batch = numbers[start : start + PEERS_PER_BATCH]
                 # A tenant's own request is measured as a whole.
-                with self._measure(owner) if tenant is None else nullcontext():
+                with self._measure(owner) if tenant is None and batch else nullcontext():
                     self._update_marked(owner, batch)
-                await asyncio.sleep(0)
-                self._read_changes()
+                work += 1 + len(batch)
+                if work >= PEERS_PER_BATCH:
+                    work = 0
+                    await asyncio.sleep(0)
+                    self._read_changes()
 
     def step(self, tenant: TenantId | None = None) -> None:
         """Index one batch of changed peers, of one tenant or of any, without yielding."""
         self._read_changes()
         left = PEERS_PER_BATCH
-        for owner in list(self._dirty) if tenant is None else [tenant]:
-            while batch := list(islice(self._dirty.get(owner, ()), left)):
+        for owner in list(islice(self._dirty, left)) if tenant is None else [tenant]:
+            while left and owner in self._dirty:
+                batch = list(islice(self._dirty[owner], left))
                 self._update_marked(owner, batch)
                 left -= len(batch)
 
     def _update_marked(self, tenant: TenantId, numbers: list[PeerNumber]) -> None:
-        """Index these peers, except those that another request has indexed meanwhile."""
+        """Index these peers, except those that another request has indexed, and rank the tenant."""
         marked = self._dirty.get(tenant, {})
         for number in numbers:
             if number in marked:
@@ -222,10 +242,11 @@ class Fleet:
                 self._update(number)
         if not marked:
             self._dirty.pop(tenant, None)
+        row = self._machine.state.tenant(tenant)
+        self.tenants.put(tenant, self._rank(row) if row else None)
 
     def _mark_peers(self, tenant: TenantId, numbers: Iterable[PeerNumber]) -> None:
-        if marked := dict.fromkeys(numbers):
-            self._dirty.setdefault(tenant, {}).update(marked)
+        self._dirty.setdefault(tenant, {}).update(dict.fromkeys(numbers))
 
     def _read_changes(self) -> None:
         state = self._machine.state
@@ -247,7 +268,10 @@ class Fleet:
         self._lists.clear()
         self._pools.clear()
         self._pool_used.clear()
-        self._dirty = {}
+        self._last_seen.clear()
+        self._token_names = SortedList(state.tokens)
+        self.tenants = Rankings()
+        self._dirty = {tenant: {} for tenant in (DEFAULT_TENANT, *state.tenants)}
         for tenant, names in state.names.items():
             self._mark_peers(tenant, names.values())
 
@@ -265,6 +289,10 @@ class Fleet:
         for row in filter_rows(rows, (Tenant,)):
             self._pools.pop(row.key, None)  # Its pool or its suspension may have changed.
             self._mark_peers(row.key, state.numbers_in(row.key))
+        for row in filter_rows(rows, (Token,)):
+            self._token_names.discard(row.key)
+            if row.key in state.tokens:
+                self._token_names.add(row.key)
 
     def _update(self, number: PeerNumber) -> None:
         peer = self._machine.state.peers.get(number)
@@ -348,9 +376,58 @@ class Fleet:
             del self._pool_used[entry.pool]
         if pool_used:
             self._pool_used[pool] += pool_used
+        self._index_last_seen(entry, is_offline=HOSTS_OFFLINE in facets)
         entry.facets = facets
         entry.pool = pool
         entry.pool_used = pool_used
+
+    def _index_last_seen(self, entry: FleetEntry, *, is_offline: bool) -> None:
+        tenant = entry.peer.tenant
+        if entry.last_seen_s is not None:
+            times = self._last_seen[tenant]
+            del times[bisect_right(times, entry.last_seen_s) - 1]
+            if not times:
+                del self._last_seen[tenant]
+            entry.last_seen_s = None
+        if is_offline:
+            entry.last_seen_s = self._machine.state.presence[entry.peer.number].seen_s
+            insort(self._last_seen.setdefault(tenant, []), entry.last_seen_s)
+
+    def _rank(self, row: Tenant) -> TenantEntry:
+        """Return a tenant's entry for the lists of tenants, from its peers as they are indexed."""
+        state = self._machine.state
+        number = row.number
+        pool = self.pool_usage(number)
+        ranks = (  # as in ``rankings.ORDERS``
+            int(number != DEFAULT_TENANT),
+            -state.own_peer_count(number),
+            -self.count(HOSTS_OFFLINE, number),
+            -self.count_unmanaged("offline", number),
+            pool.free,
+        )
+        placement = row.placement
+        return TenantEntry(
+            row,
+            natural_order(row.name, DEFAULT_TENANT),
+            search_text(row.name, row.description),
+            ranks,
+            tuple(self._troubles(number, pool)),
+            (placement.gateway, serving_seat(state, row, placement)) if placement else None,
+        )
+
+    def _troubles(self, tenant: TenantId, pool: PoolUsage) -> Iterator[tuple[Trouble, Urgency]]:
+        state = self._machine.state
+        if times := self._last_seen.get(tenant):
+            # Those that can raise an alert come first, and of them the latest. Otherwise hosts that
+            # were switched off long ago would hide a new outage.
+            outage_s = self.outage_time(tenant)
+            yield "hosts_offline", (1, -times[-1]) if outage_s is None else (0, -outage_s)
+        if self.count(UNHELD, tenant):
+            yield "group_unheld", ()
+        if pool.is_low:
+            yield "pool_low", (pool.free,)
+        if state.signed_counts[tenant] and state.unsigned_count(tenant):
+            yield "peers_unsigned", ()
 
     def _pool(self, tenant: TenantId) -> Pool:
         if tenant not in self._pools:
@@ -368,9 +445,31 @@ class Fleet:
         managed = self.count(status_facet(status, only_managed=True), tenant)
         return self.count(status_facet(status), tenant) - managed
 
-    def tenants_with(self, facet: str) -> list[TenantId]:
-        """Return the tenants that have a peer under an index key (facet), such as a status."""
-        return sorted(number for number in self._machine.state.names if self.count(facet, number))
+    def outage_time(self, tenant: TenantId) -> int | None:
+        """Return the last Unix time at which a tenant had twice as many hosts online as now.
+
+        It is estimated from when its offline hosts were last seen. The result is None unless half
+        of its hosts, and at least MIN_OUTAGE_HOSTS, are offline.
+        """
+        times = self._last_seen.get(tenant, ())
+        online = self.count(HOSTS_ONLINE, tenant)
+        return times[-max(online, 1)] if len(times) >= max(online, MIN_OUTAGE_HOSTS) else None
+
+    def maybe_unserved(self, gateway: str, absent_seats: Iterable[int]) -> Iterable[TenantId]:
+        """Return a shared gateway's tenants that no seat serves, or only one of ``absent_seats``.
+
+        The result may have any other tenants too, because those that await indexing are included.
+        """
+        self._read_changes()
+        slots = self._machine.state.slots_of(gateway)
+        if len(self._dirty) >= len(slots):
+            return slots.values()
+        return [*self._dirty, *self.tenants.served_from(gateway, (NO_SEAT, *absent_seats))]
+
+    def token_names(self, after: str, limit: int) -> list[str]:
+        """Return the sorted names of the API tokens that follow a name. They need no ``settle``."""
+        self._read_changes()
+        return list(islice(self._token_names.irange(after, inclusive=(False, True)), limit))
 
     def first(self, facet: str, tenant: TenantId | None, limit: int) -> list[Peer]:
         """Return the first few peers under an index key (facet), as they were last indexed."""
@@ -414,12 +513,10 @@ class Fleet:
         used = pool.count_used(own) + self._pool_used[group.tenant, group.number]
         return PoolUsage(group.tenant, pool.capacity, max(0, pool.capacity - used))
 
-    def low_pools(self, tenant: TenantId | None = None) -> list[PoolUsage]:
+    def low_pools(self, tenant: TenantId | None, limit: int) -> list[PoolUsage]:
         """Return the hosts' address pools with few or no free addresses, most exhausted first."""
-        in_use = [number for number, group in self._pool_used if not group]
-        tenants = in_use if tenant is None else [tenant]
-        low = (usage for usage in map(self.pool_usage, tenants) if usage.is_low)
-        return sorted(low, key=attrgetter("free", "tenant"))
+        tenants = self.tenants.worst("pool_low", limit) if tenant is None else [tenant]
+        return [usage for usage in map(self.pool_usage, tenants) if usage.is_low]
 
 
 def entries_after(entries: list[FleetEntry], order: str) -> Iterator[FleetEntry]:

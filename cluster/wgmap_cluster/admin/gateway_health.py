@@ -9,13 +9,14 @@ influence: whether a machine's supervisor reports, and whether that machine has 
 address.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from ipaddress import ip_address
 from itertools import starmap
 from typing import Literal, NamedTuple, TypeAlias
 
-from wgmap.identifiers import PeerNumber
+from wgmap.identifiers import PeerNumber, TenantId
 from wgmap.protocol.shared_gateways import SEATS
+from wgmap_cluster.admin.rankings import NO_SEAT
 from wgmap_cluster.admin.tenant_lists import is_complete, placed_tenants
 from wgmap_cluster.admin.tokens import has_expired
 from wgmap_cluster.log.interface import Problem
@@ -28,6 +29,7 @@ MAX_NAMED = 3  # tenants in one sentence
 MAX_PROBLEMS = 10  # about the tenants of one gateway
 SeatState: TypeAlias = Literal["empty", "silent", "reporting"]
 Cause: TypeAlias = Literal["no_machine", "failed", "unheld", "revoked"]
+MaybeUnserved: TypeAlias = Callable[[str, Iterable[int]], Iterable[TenantId]]  # as in ``Fleet``
 
 
 class Fault(NamedTuple):
@@ -45,10 +47,22 @@ def seat_state(seat: Seat | None, unix_time: float) -> SeatState:
     return "silent" if is_silent(seat, unix_time) else "reporting"
 
 
+def serving_seat(state: State, tenant: Tenant, placement: Placement) -> int:
+    """Return the seat whose member is online and holds a tenant's group, or else NO_SEAT."""
+    holder = (
+        None if _is_cut_off(state, tenant) else state.online_holder(state.peers[placement.group])
+    )
+    seats = dict(zip(placement.members, SEATS, strict=True))
+    return seats.get(holder.number, NO_SEAT) if holder else NO_SEAT
+
+
 class GatewayHealth:
     """The health of one gateway at one moment."""
 
-    def __init__(self, state: State, name: str, unix_time: float) -> None:
+    def __init__(
+        self, state: State, name: str, unix_time: float, maybe_unserved: MaybeUnserved
+    ) -> None:
+        self._maybe_unserved = maybe_unserved
         self._state = state
         self._name = name
         self._unix_time = unix_time
@@ -74,9 +88,21 @@ class GatewayHealth:
         """
         return {
             tenant.name: fault
-            for tenant, placement in placed_tenants(self._state, self._name)
+            for tenant, placement in self._suspects()
             if (fault := self._fault(tenant, placement))
         }
+
+    def _suspects(self) -> list[tuple[Tenant, Placement]]:
+        """Return the gateway's tenants that may have a fault, in the order of their slots."""
+        state = self._state
+        failed = (group.tenant for group in map(state.peers.get, self._failures) if group)
+        numbers = {*failed, *self._maybe_unserved(self._name, self._absent)}
+        placed = [
+            (tenant, tenant.placement)
+            for tenant in map(state.tenants.get, numbers)
+            if tenant and tenant.placement and tenant.placement.gateway == self._name
+        ]
+        return sorted(placed, key=lambda pair: pair[1].slot)
 
     def _fault(self, tenant: Tenant, placement: Placement) -> Fault | None:
         state = self._state
@@ -185,7 +211,9 @@ def _describe(names: list[str]) -> str:
     return f"{noun} {', '.join(names[:MAX_NAMED])}{rest}"
 
 
-def of_all_gateways(state: State, unix_time: float) -> dict[str, GatewayHealth]:
+def of_all_gateways(
+    state: State, unix_time: float, maybe_unserved: MaybeUnserved
+) -> dict[str, GatewayHealth]:
     """Return the health of each gateway by its name; during a restore, of none."""
     names = [] if state.cluster.restoring else sorted(state.gateways)
-    return {name: GatewayHealth(state, name, unix_time) for name in names}
+    return {name: GatewayHealth(state, name, unix_time, maybe_unserved) for name in names}

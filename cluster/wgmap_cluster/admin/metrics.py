@@ -1,8 +1,9 @@
 """A server's Prometheus metrics and its readiness check."""
 
 import asyncio
-from collections.abc import Iterator, Mapping
-from itertools import chain
+from collections.abc import Collection, Iterator, Mapping
+from itertools import chain, islice
+from operator import itemgetter
 
 from msgspec.structs import asdict
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
@@ -13,18 +14,20 @@ from wgmap.config import Listen
 from wgmap.daemon.metrics.families import MetricSpec, from_counters, gauge, histogram
 from wgmap.daemon.metrics.histogram import Buckets
 from wgmap.daemon.metrics.listener import Health, MetricsServer
-from wgmap.identifiers import DEFAULT_TENANT
+from wgmap.identifiers import DEFAULT_TENANT, TenantId
 from wgmap_cluster.admin.api.root import AdminApi
 from wgmap_cluster.admin.fleet import DEVICES, HOSTS, HOSTS_OFFLINE, HOSTS_ONLINE, UNHELD, Fleet
 from wgmap_cluster.admin.gateway_health import GatewayHealth
 from wgmap_cluster.admin.ports import Port
+from wgmap_cluster.admin.rankings import TROUBLES
 from wgmap_cluster.admin.replica import ReplicaClient
 from wgmap_cluster.config import ControlSection
-from wgmap_cluster.state.state import State
+from wgmap_cluster.runtime.rate_limit import round_robin
+from wgmap_cluster.state.state import SMALL_CLUSTER_TENANTS, State
 from wgmap_cluster.stream.messages import sum_counters
 
 PREFIX = "wgmap_server"
-MAX_TENANTS = 256  # only the tenants with the most peers get their own series
+MAX_TROUBLED_TENANTS = 1000  # that get series for one kind of trouble
 
 # These descriptions are the help texts of the metrics, and the source of their reference page.
 REPLICA = (
@@ -269,21 +272,23 @@ def families(
         ("disk_free_bytes", "Free space in the state directory.", replica.free_bytes()),
     ):
         yield gauge(f"{PREFIX}_{name}", text, value)
-    tenants = [number for number, peers in state.peer_counts.most_common(MAX_TENANTS) if peers]
+    tenants = tenants_with_series(state, fleet)
+    labels = {number: state.tenant_label(number) for number in tenants}
+    with_peers = [number for number in tenants if state.peer_counts[number]]
     for name, text, sizes in (
         ("peers", "Enrolled peers that are not revoked, by tenant.", state.peer_counts),
         ("mappings", "Mappings, by tenant.", state.mapping_counts),
     ):
-        by_tenant = {state.tenant_label(number): sizes[number] for number in tenants}
+        by_tenant = {labels[number]: sizes[number] for number in with_peers}
         yield gauge(f"{PREFIX}_tenant_{name}", text, by_tenant, "tenant")
     yield gauge(
         f"{PREFIX}_deaf",
         "1 on the leader while the servers hear no host, and so declare nobody offline.",
         float(last_status is not None and replica.note().is_deaf),
     )
-    yield from _presence_families(fleet, state)
+    yield from _presence_families(fleet, state, labels)
     yield from _fleet_families(state, fleet)
-    yield usage_family(state)
+    yield usage_family(state, tenants)
     yield gauge(
         f"{PREFIX}_control_tunnels",
         "Control tunnels to agents with a recent handshake.",
@@ -317,20 +322,34 @@ def families(
     yield from engine_families(log, counters["histograms"])
 
 
+def tenants_with_series(state: State, fleet: Fleet) -> list[TenantId]:
+    """Return the tenants that have metrics of their own.
+
+    In a small cluster that is all. A large one has the default tenant, those with the most peers,
+    and those with hosts offline, of which the latest outages come first.
+    """
+    if not state.is_large:
+        return [row.number for row in state.all_tenants()]
+    largest = islice(fleet.tenants.in_order("peers"), SMALL_CLUSTER_TENANTS)
+    offline = fleet.tenants.worst("hosts_offline", MAX_TROUBLED_TENANTS)
+    chosen = {DEFAULT_TENANT, *(entry.row.number for entry in largest), *offline}
+    return sorted(filter(state.tenant, chosen))
+
+
 def _unheld_groups(state: State, fleet: Fleet) -> dict[str, float]:
     """Count the groups without a holder by tenant, so that one tenant's alert masks no other."""
-    tenants = sorted({DEFAULT_TENANT, *fleet.tenants_with(UNHELD)})
+    tenants = sorted({DEFAULT_TENANT, *fleet.tenants.worst("group_unheld", MAX_TROUBLED_TENANTS)})
     return {state.tenant_label(tenant): fleet.count(UNHELD, tenant) for tenant in tenants}
 
 
-def usage_family(state: State) -> Metric:
-    """Return each tenant's traffic totals. Most tenants use few paths, so zeros are left out."""
+def usage_family(state: State, tenants: Collection[TenantId]) -> Metric:
+    """Return these tenants' traffic totals. Most tenants use few paths, so zeros are left out."""
     family = CounterMetricFamily(
         f"{PREFIX}_tenant_usage_bytes",
         "Bytes through shared gateways, exits and relays; equal on all servers, absent while 0.",
         labels=["tenant", "path", "direction"],
     )
-    for row in state.usage.values():
+    for row in filter(None, map(state.usage.get, tenants)):
         for field, count in asdict(row.totals).items():
             if count:
                 path, direction = field.split("_")
@@ -338,13 +357,29 @@ def usage_family(state: State) -> Metric:
     return family
 
 
-def _presence_families(fleet: Fleet, state: State) -> Iterator[Metric]:
-    """Yield the online and offline host counts of every tenant, so that alerts miss no customer."""
-    tenants = fleet.tenants_with(HOSTS)
+def _presence_families(
+    fleet: Fleet, state: State, labels: Mapping[TenantId, str]
+) -> Iterator[Metric]:
+    """Yield what the alert on a tenant's offline hosts needs. ``labels`` has the tenants' names."""
+    tenants = [tenant for tenant in labels if fleet.count(HOSTS, tenant)]
     for name, facet in (("online", HOSTS_ONLINE), ("offline", HOSTS_OFFLINE)):
-        counts = {state.tenant_label(tenant): fleet.count(facet, tenant) for tenant in tenants}
+        counts = {labels[tenant]: fleet.count(facet, tenant) for tenant in tenants}
         text = f"Hosts that are {name}, by tenant."
         yield gauge(f"{PREFIX}_tenant_peers_{name}", text, counts, "tenant")
+    # In a large cluster a tenant's series may begin with its outage, so they lack the time before.
+    yield gauge(
+        f"{PREFIX}_tenant_outage_timestamp_seconds",
+        "Unix time at which a tenant last had twice as many hosts online. Only while half of them,"
+        f" and at least three, are offline, in a cluster of over {SMALL_CLUSTER_TENANTS} tenants.",
+        {labels[tenant]: fleet.outage_time(tenant) for tenant in tenants if state.is_large},
+        "tenant",
+    )
+    yield gauge(
+        f"{PREFIX}_tenants_in_trouble",
+        "Tenants with each kind of trouble, including those that have no series of their own.",
+        {trouble: fleet.tenants.count_with(trouble) for trouble in TROUBLES},
+        "trouble",
+    )
 
 
 def _fleet_families(state: State, fleet: Fleet) -> Iterator[Metric]:
@@ -361,7 +396,7 @@ def _fleet_families(state: State, fleet: Fleet) -> Iterator[Metric]:
         _unheld_groups(state, fleet),
         "tenant",
     )
-    low = fleet.low_pools()[:MAX_TENANTS]
+    low = fleet.low_pools(None, MAX_TROUBLED_TENANTS)
     yield gauge(
         f"{PREFIX}_low_pool_free_addresses",
         "Free addresses of each pool that has a tenth or less left, by tenant; else absent.",
@@ -382,10 +417,16 @@ def gateway_families(gateways: Mapping[str, GatewayHealth]) -> Iterator[Metric]:
         "1 if the machine in a seat of a shared gateway has not reported for two minutes.",
         labels=("gateway", "seat"),
     )
+    faults = (
+        (name, tenant, fault.cause)
+        for name, health in gateways.items()
+        for tenant, fault in health.faults().items()
+        if not fault.is_served
+    )
+    # The gateways take turns, so that the outage of one hides no tenant of another.
+    for labels in round_robin(faults, itemgetter(0))[:MAX_TROUBLED_TENANTS]:
+        unserved.add_metric(labels, 1)
     for name, health in gateways.items():
-        for tenant, fault in health.faults().items():
-            if not fault.is_served:
-                unserved.add_metric((name, tenant, fault.cause), 1)
         for seat, is_silent in health.silence().items():
             silent.add_metric((name, str(seat)), float(is_silent))
     yield unserved

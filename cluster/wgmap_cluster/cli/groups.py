@@ -21,6 +21,7 @@ from wgmap_cluster.cli.command import (
     with_client,
     yes_option,
 )
+from wgmap_cluster.cli.paging import fetch_rows, page_options, search_option
 from wgmap_cluster.cli.peers import revision_option
 from wgmap_cluster.cli.tables import Row, format_fields, format_table
 from wgmap_cluster.cli.tags import confirm_tags, tag_change_options
@@ -159,11 +160,13 @@ def set_group(
 
 @group.command("list")
 @tenant_filter
+@search_option("a name, tag or description, or an address or a prefix")
+@page_options
 @with_client
-def list_groups(client: Client, **filters: Any) -> Report:
+def list_groups(client: Client, **options: Any) -> Report:
     """List the groups and their active members."""
-    views: list[GroupView] = client.get("/v1/groups", given(filters))
-    return Report(views, format_table(map(_row, views), LIST_COLUMNS))
+    views, notice = fetch_rows(client, "/v1/groups", options)
+    return Report(views, format_table(map(_row, views), LIST_COLUMNS), notice=notice)
 
 
 @group.command("show")

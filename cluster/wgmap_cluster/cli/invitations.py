@@ -15,6 +15,7 @@ from wgmap_cluster.cli.command import (
     tenant_option,
     with_client,
 )
+from wgmap_cluster.cli.paging import fetch_rows, page_options, search_option
 from wgmap_cluster.cli.peers import shared_settings
 from wgmap_cluster.cli.tables import Row, format_duration, format_table
 from wgmap_cluster.cli.trust.environment import registrar_for
@@ -79,11 +80,13 @@ def invitation() -> None:
 
 @invitation.command("list")
 @tenant_filter
+@search_option("an ID, a name, a tenant or a person")
+@page_options
 @with_client
-def list_invitations(client: Client, **filters: Any) -> Report:
+def list_invitations(client: Client, **options: Any) -> Report:
     """List the invitations and how many hosts have joined."""
-    views = client.get("/v1/invitations", given(filters))
-    return Report(views, _format_invitations(views))
+    views, notice = fetch_rows(client, "/v1/invitations", options)
+    return Report(views, _format_invitations(views), notice=notice)
 
 
 @invitation.command("withdraw")

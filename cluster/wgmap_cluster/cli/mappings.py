@@ -9,15 +9,15 @@ from wgmap.addresses import parse_network
 from wgmap.cli.api_client import Client, path_segment
 from wgmap.errors import ConfigError, ConflictError, ExitCode, NotFoundError
 from wgmap_cluster.cli.command import Report, given, tenant_filter, tenant_option, with_client
+from wgmap_cluster.cli.paging import fetch_rows, page_options, search_option
 from wgmap_cluster.cli.peers import fetch_peer
 from wgmap_cluster.cli.tables import Row, format_fields, format_table
 
 if TYPE_CHECKING:
-    from wgmap_cluster.admin.api.mappings import MappingView, ResolveView
+    from wgmap_cluster.admin.api.mappings import ResolveView
     from wgmap_cluster.admin.api.peers import PeerDetailView
     from wgmap_cluster.admin.api.tenants import TenantView
 
-MAX_PAGE_ROWS = 1000  # the API's largest limit, apart from 0, which means all rows
 # A name has a letter, unlike an IPv4 address, and no colon or slash, unlike IPv6 and prefixes.
 _PEER_NAME = re.compile(r"[^/:]*[A-Za-z][^/:]*")
 LIST_COLUMNS = {
@@ -66,20 +66,14 @@ def mapping() -> None:
 
 
 @mapping.command("list")
-@click.option(
-    "--search", metavar="TEXT", help="Match a part of a peer's name, an address, a prefix or a key."
-)
+@search_option("a peer's name, an address, a prefix or a key")
 @tenant_filter
-@click.option("--limit", default=0, metavar="N", help="Maximum number of rows. Default: all.")
+@page_options
 @with_client
-def list_mappings(client: Client, limit: int, **filters: Any) -> Report:
+def list_mappings(client: Client, **options: Any) -> Report:
     """List the mappings."""
-    # The server scans all mappings for each page, so one request for all is cheaper than paging.
-    query = {**given(filters), "limit": limit if limit <= MAX_PAGE_ROWS else 0}
-    views: list[MappingView] = client.get("/v1/mappings", query)
-    if limit:
-        views = views[:limit]
-    return Report(views, format_table(views, LIST_COLUMNS))
+    views, notice = fetch_rows(client, "/v1/mappings", options, unlimited={"limit": 0})
+    return Report(views, format_table(views, LIST_COLUMNS), notice=notice)
 
 
 @mapping.command("show")
@@ -124,20 +118,29 @@ def _fetch_named_peer(client: Client, name: str, tenant: str | None) -> "PeerDet
 
 def _tenant_by_domain(client: Client, name: str, tenant: str | None) -> "TenantView | None":
     """Return the tenant whose domain is the longest suffix of a DNS name. Raises ConflictError."""
-    views: list[TenantView] = client.get("/v1/tenants")
-    by_domain: dict[str, list[TenantView]] = {}
-    for view in views:
-        domain = view["domain"]
-        is_selected = tenant in (None, view["name"])
-        if is_selected and domain and name.endswith(f".{domain}"):
-            by_domain.setdefault(domain, []).append(view)
-    if not by_domain:
-        return None
-    longest = max(by_domain, key=len)
-    owner, *others = by_domain[longest]
-    if others:
-        raise ConflictError(f"several tenants have the domain {longest}; give --tenant")
-    return owner
+    domain = name
+    while domain := domain.partition(".")[2]:
+        owners = _tenants_with_domain(client, domain, tenant)
+        if len(owners) > 1:
+            raise ConflictError(f"several tenants have the domain {domain}; give --tenant")
+        if owners:
+            return owners[0]
+    return None
+
+
+def _tenants_with_domain(client: Client, domain: str, tenant: str | None) -> "list[TenantView]":
+    """Return enough of the tenants with a domain to see whether it is unique."""
+    views: list[TenantView]
+    if tenant is not None:
+        views = [client.get(f"/v1/tenants/{path_segment(tenant)}")]
+    else:
+        try:
+            views = client.get("/v1/tenants", {"domain": domain, "limit": 2})
+        except ConfigError as error:
+            if str(error).startswith("domain: must"):  # No tenant can have this domain.
+                return []
+            views = client.get("/v1/tenants")  # Release 0.3 lacks the filter.
+    return [view for view in views if view["domain"] == domain]
 
 
 def _format_mapping(view: Row) -> str:

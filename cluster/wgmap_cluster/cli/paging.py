@@ -28,7 +28,7 @@ page_options = combine(
         help=f"Maximum number of rows; 0: all. Default: all, but {TABLE_ROWS} without --json in a"
         f" cluster of more than {SMALL_CLUSTER_ROWS - 1} tenants.",
     ),
-    click.option("--after", metavar="CURSOR", help="Continue a list, as its last line says."),
+    click.option("--after", metavar="CURSOR", help="Continue a list, as the notice after it says."),
 )
 
 
@@ -56,7 +56,7 @@ def fetch_rows(
     query = given(options)
     limit = query.pop("limit", 0 if wants_json() else None)
     everything = {**query, **(unlimited or {})}
-    if limit == 0:
+    if limit == 0 or (limit is None and not _is_large(client)):
         return Listing(client.get(path, everything))
     try:
         page = _fetch_pages(client, path, query, limit or TABLE_ROWS)
@@ -65,8 +65,6 @@ def fetch_rows(
         return Listing(client.get(path, everything)[:limit])
     if page.after is None:
         return Listing(page.rows)
-    if limit is None and not _is_large(client):
-        return Listing(client.get(path, everything))
     count = "" if page.total is None else f", {page.total:,} in all"
     advice = f"use --after {shlex.quote(page.after)}, --search, or --limit 0"
     return Listing(page.rows, f"there are more{count}; {advice}")

@@ -18,6 +18,7 @@ from wgmap_cluster.cli.command import (
     with_client,
     yes_option,
 )
+from wgmap_cluster.cli.paging import fetch_rows, page_options, search_option
 from wgmap_cluster.cli.tables import Row, format_fields, format_table
 
 if TYPE_CHECKING:
@@ -136,12 +137,18 @@ def add_tenant(client: Client, **options: Any) -> Report:
 
 
 @tenants.command("list")
-@click.option("--search", metavar="TEXT", help="Match a part of a name or description.")
+@search_option("a name or description")
+@click.option(
+    "--order",
+    type=click.Choice(["name", "peers", "offline", "offline_peers", "pool_free"]),
+    help="Sort by name, most peers, most offline hosts or peers, or fewest free addresses.",
+)
+@page_options
 @with_client
-def list_tenants(client: Client, **query: Any) -> Report:
+def list_tenants(client: Client, **options: Any) -> Report:
     """List the tenants."""
-    views: list[TenantView] = client.get("/v1/tenants", given(query))
-    return Report(views, format_table(map(_row, views), COLUMNS))
+    views, notice = fetch_rows(client, "/v1/tenants", options)
+    return Report(views, format_table(map(_row, views), COLUMNS), notice=notice)
 
 
 @tenants.command("show")

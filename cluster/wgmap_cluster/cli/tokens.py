@@ -5,7 +5,15 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from wgmap.cli.api_client import Client, path_segment, with_query
-from wgmap_cluster.cli.command import Report, confirmed_report, given, parse_duration, with_client
+from wgmap_cluster.cli.command import (
+    Report,
+    confirmed_report,
+    given,
+    parse_duration,
+    tenant_filter,
+    with_client,
+)
+from wgmap_cluster.cli.paging import fetch_rows, page_options, search_option
 from wgmap_cluster.cli.tables import Row, format_table
 
 if TYPE_CHECKING:
@@ -57,11 +65,14 @@ def create_token(client: Client, **options: Any) -> Report:
 
 
 @token.command("list")
+@tenant_filter
+@search_option("the name of a token or of its tenant")
+@page_options
 @with_client
-def list_tokens(client: Client) -> Report:
+def list_tokens(client: Client, **options: Any) -> Report:
     """List the tokens."""
-    views: list[TokenView] = client.get("/v1/tokens")
-    return Report(views, format_table(map(_row, views), COLUMNS))
+    views, notice = fetch_rows(client, "/v1/tokens", options)
+    return Report(views, format_table(map(_row, views), COLUMNS), notice=notice)
 
 
 @token.command("revoke")

@@ -45,6 +45,7 @@ from wgmap_cluster.state import audit, commands, peers, pools, prefixes, quota
 from wgmap_cluster.state.commands import DeletePeer, Reason, RecordReports
 from wgmap_cluster.state.peer_spec import GroupSpec, PeerSpec
 from wgmap_cluster.state.rows import Author, HostReport, Invitation, Role, Tenant
+from wgmap_cluster.state.state import SMALL_CLUSTER_TENANTS
 from wgmap_cluster.stream.messages import Barrier, Propose, ProposeResult
 
 HOSTILE = TenantId(1)
@@ -362,7 +363,7 @@ async def test_many_groups_without_a_holder_do_not_hide_one_of_another_tenant(
     tmp_path: Path,
 ) -> None:
     cluster = await found(tmp_path / "admin.sock")
-    for number, tenant in enumerate((*metrics.MAX_TENANTS * [HOSTILE], VICTIM), 1):
+    for number, tenant in enumerate((*SMALL_CLUSTER_TENANTS * [HOSTILE], VICTIM), 1):
         await cluster.apply(set_tenant(tenant))
         unheld = group(f"g{number}", f"fd66::{number}/128", settings=GroupSpec(), tenant=tenant)
         await cluster.apply(add(unheld))

@@ -4,6 +4,7 @@ A token can be bound to one tenant. Handlers find tenants and peers only through
 ``Caller``, which reports other tenants and their peers as not found.
 """
 
+from itertools import islice
 from typing import NamedTuple
 
 from wgmap.errors import ConflictError, ForbiddenError, NotFoundError
@@ -54,13 +55,13 @@ class Caller(NamedTuple):
         is ambiguous.
         """
         tenant = self.select_tenant(state, given)
-        candidates = sorted(state.names) if tenant is None else [tenant]
-        peers = [peer for number in candidates if (peer := state.peer(name, number))]
-        peers = [peer for peer in peers if kind in (None, peer.spec.kind)]
+        candidates = state.tenants_with_peer(name) if tenant is None else [tenant]
+        named = filter(None, (state.peer(name, number) for number in candidates))
+        peers = list(islice((peer for peer in named if kind in (None, peer.spec.kind)), 2))
         if not peers:
             raise NotFoundError(f"no {kind or 'peer'} named {name!r}")
         if len(peers) > 1:
-            labels = " and ".join(state.tenant_label(peer.tenant) for peer in peers[:2])
+            labels = " and ".join(state.tenant_label(peer.tenant) for peer in peers)
             raise ConflictError(f"the tenants {labels} both have a peer {name}; give --tenant")
         return peers[0]
 

@@ -1,7 +1,6 @@
 """Peer counts and warnings, for the first page of the web UI and for ``wgmap status``."""
 
 from collections.abc import Callable, Iterator
-from itertools import islice
 from operator import attrgetter, itemgetter
 
 from typing_extensions import TypedDict
@@ -22,13 +21,19 @@ from wgmap_cluster.admin.fleet import (
 )
 from wgmap_cluster.admin.gateway_health import GatewayHealth
 from wgmap_cluster.admin.health import unheld_problem
+from wgmap_cluster.admin.rankings import Trouble
 from wgmap_cluster.log.interface import Problem
 from wgmap_cluster.runtime.rate_limit import round_robin
 from wgmap_cluster.state.audit import clones
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import DEFAULT_TENANT_ROW, Role
 
-MAX_WARNINGS = 20
+MAX_WARNINGS = 20  # of each kind
+_OMISSIONS: dict[Trouble, tuple[str, str]] = {  # the trouble in words, and where to see all
+    "group_unheld": ("a group without a holder", "wgmap group list"),
+    "pool_low": ("a pool that is almost empty", "wgmap tenant list --order pool_free"),
+    "peers_unsigned": ("unsigned peers", "unsigned_peers in wgmap tenant list --json"),
+}
 
 
 class WarningView(TypedDict):
@@ -116,21 +121,23 @@ class FleetSummary:
         fleet = self._fleet
         fleet.step(tenant)
         warnings = list(self._gateway_warnings() if tenant is None else self._outage_of(tenant))
-        tenants = fleet.tenants_with(UNHELD)[:MAX_WARNINGS] if tenant is None else [tenant]
+        tenants = fleet.tenants.worst("group_unheld", MAX_WARNINGS) if tenant is None else [tenant]
         unheld = (group for each in tenants for group in fleet.first(UNHELD, each, MAX_WARNINGS))
         for group in round_robin(unheld, attrgetter("tenant"))[:MAX_WARNINGS]:
             what, fix = unheld_problem(self._machine.state, group)
             warnings.append(
                 {"tenant": self._machine.state.tenant_label(group.tenant), "what": what, "fix": fix}
             )
-        warnings += round_robin(self._clone_warnings(tenant), itemgetter("tenant"))[:MAX_WARNINGS]
-        for usage in fleet.low_pools(tenant)[:MAX_WARNINGS]:
+        warnings += self._clone_warnings(tenant)
+        for usage in fleet.low_pools(tenant, MAX_WARNINGS):
             label = self._machine.state.tenant_label(usage.tenant)
             level = f"has {usage.free} of {usage.capacity} addresses left"
             what = f"the pool of tenant {label} {level if usage.free else 'is empty'}"
             fix = f"add a range: wgmap tenant set {label} --pool PRESENT --pool NEW"
             warnings.append({"tenant": label, "what": what, "fix": fix})
-        warnings += islice(self._unsigned_warnings(tenant), MAX_WARNINGS)
+        warnings += self._unsigned_warnings(tenant)
+        if tenant is None and self._machine.state.is_large:
+            warnings += self._omission_warnings()
         hosts = fleet.count(HOSTS, tenant)
         online = fleet.count(HOSTS_ONLINE, tenant)
         offline = fleet.count(HOSTS_OFFLINE, tenant)
@@ -150,7 +157,8 @@ class FleetSummary:
     def _unsigned_warnings(self, tenant: TenantId | None) -> Iterator[WarningView]:
         """Warn of the tenants whose changeover to signing is incomplete."""
         state = self._machine.state
-        for number in sorted(+state.signed_counts) if tenant is None else [tenant]:
+        worst = self._fleet.tenants.worst("peers_unsigned", MAX_WARNINGS)
+        for number in worst if tenant is None else [tenant]:
             if count := state.unsigned_count(number):
                 label = state.tenant_label(number)
                 what = f"the signed hosts of tenant {label} reject {count} of its peers as unsigned"
@@ -158,6 +166,15 @@ class FleetSummary:
                     "invite those again with --replace (docs/reference/signing.md), or delete them"
                 )
                 yield {"tenant": label, "what": what, "fix": fix}
+
+    def _omission_warnings(self) -> Iterator[WarningView]:
+        """Say how many more tenants have a trouble than the warnings name."""
+        for trouble, (description, command) in _OMISSIONS.items():
+            more = self._fleet.tenants.count_with(trouble) - MAX_WARNINGS
+            if more > 0:
+                subject = "1 more tenant has" if more == 1 else f"{more:,} more tenants have"
+                what = f"{subject} {description}"
+                yield {"tenant": DEFAULT_TENANT_ROW.name, "what": what, "fix": f"see {command}"}
 
     def _gateway_warnings(self) -> Iterator[WarningView]:
         for health in self._gateways().values():
@@ -185,9 +202,10 @@ class FleetSummary:
         """
         state = self._machine.state
         warnings: list[WarningView] = []
-        for (number, name), detail in sorted(clones(state, tenant=tenant).items()):
+        details = clones(state, tenant=tenant)
+        for number, name in round_robin(sorted(details), itemgetter(0))[:MAX_WARNINGS]:
             peer = name if number == DEFAULT_TENANT else f"{name} of {state.tenant_label(number)}"
-            what = f"{peer} is cloned; {detail}"
+            what = f"{peer} is cloned; {details[number, name]}"
             fix = f"run wgmap-agent join --new on the copy of {peer}"
             warnings.append({"tenant": state.tenant_label(number), "what": what, "fix": fix})
         return warnings

@@ -1,7 +1,7 @@
 """Invitations, with which hosts enrol themselves: create, list and withdraw them."""
 
 import secrets
-from collections.abc import Iterator
+from operator import attrgetter
 from typing import Annotated
 
 from pydantic import Field, StrictBool, StringConstraints
@@ -15,6 +15,7 @@ from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.cluster_key import current_key
 from wgmap_cluster.admin.api.executor import Execute
 from wgmap_cluster.admin.api.fields import Prefixes, TenantRef, validity
+from wgmap_cluster.admin.api.paging import Cursor, Page, PageSize, cut_page, scan
 from wgmap_cluster.admin.api.peers import PeerSettings, SettingsView, group_finder, settings_view
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.log.interface import OperatorsLog
@@ -37,6 +38,9 @@ NameTemplate = Annotated[
 ]
 ValidField = Annotated[int, Field(strict=True), validity(MAX_VALID_DAYS)]
 PersonName = Annotated[str, Field(min_length=1, description="The name, in upper or lower case.")]
+Search = Annotated[
+    str, Field(max_length=100, description="A part of an ID, a name, a tenant or a person.")
+]
 _RANDOM = secrets.SystemRandom()
 _STATES = {Reason.WITHDRAWN: "withdrawn", Reason.USED: "used", Reason.EXPIRED: "expired"}
 
@@ -156,17 +160,39 @@ class Invitations:
         await self._execute(command)
         return {"id": command.id, "invitation": invitation.write(), "valid_s": valid_s}
 
-    def list_invitations(
-        self, tenant: TenantRef | None = None, caller: Caller = ROOT
-    ) -> Iterator[InvitationView]:
-        """List the open invitations, and those that ended within the last day."""
+    async def list_invitations(
+        self,
+        tenant: TenantRef | None = None,
+        search: Search = "",
+        after: Cursor | None = None,
+        limit: PageSize | None = None,
+        caller: Caller = ROOT,
+    ) -> Page[InvitationView]:
+        """List the open invitations, and those that ended within the last day.
+
+        With `search`, `after` or `limit` they are in the order of their IDs.
+        """
         state = self._machine.state
         selected = caller.select_tenant(state, tenant)
-        return (
-            self._view(row)
-            for row in list(state.invitations.values())
-            if selected is None or tenant_of(row) == selected
-        )
+        wanted = search.strip().casefold()
+        by_id = attrgetter("id")
+        # The index spares a large cluster the other tenants' rows, but lacks the order of creation.
+        if selected is not None and state.is_large:
+            visible = [state.invitations[key] for key in state.invitation_index.of_tenant(selected)]
+        else:
+            visible = list(state.invitations.values())
+        if selected is not None:
+            visible = [row for row in visible if tenant_of(row) == selected]
+        if not wanted and after is None and limit is None:
+            return Page(map(self._view, visible), len(visible))
+
+        def matches(row: rows.Invitation) -> bool:
+            texts = row.id, row.name, state.tenant_label(row.tenant), row.person
+            return any(wanted in text.casefold() for text in texts)
+
+        found, total = await scan(visible, matches, by_id, after)
+        page, cursor = cut_page(found, limit, by_id)
+        return Page(map(self._view, page), total, cursor)
 
     async def withdraw_invitation(
         self, invitation: NameField, origin: Origin, caller: Caller = ROOT

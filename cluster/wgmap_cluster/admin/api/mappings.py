@@ -3,6 +3,7 @@
 Only agents change mappings, by registering, so this resource is read-only.
 """
 
+import asyncio
 import ipaddress
 from collections.abc import Iterable, Iterator
 from itertools import islice
@@ -15,11 +16,20 @@ from typing_extensions import TypedDict
 from wgmap.addresses import prefix_from_bytes, prefix_to_bytes
 from wgmap.config import AddressField, NetworkField
 from wgmap.errors import ConfigError, NotFoundError, UnavailableError
-from wgmap.identifiers import TenantId
+from wgmap.identifiers import DEFAULT_TENANT, TenantId
 from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.fields import TenantRef, format_key, peer_name
-from wgmap_cluster.admin.api.paging import DEFAULT_PAGE_SIZE, Cursor, Page, Search, SearchTerm, scan
+from wgmap_cluster.admin.api.paging import (
+    DEFAULT_PAGE_SIZE,
+    ROWS_PER_BATCH,
+    Cursor,
+    Page,
+    Search,
+    SearchTerm,
+    scan,
+)
 from wgmap_cluster.admin.api.route import Barrier, Route
+from wgmap_cluster.admin.fleet import Fleet
 from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.state.commands import Reason
 from wgmap_cluster.state.machine import Machine
@@ -105,7 +115,10 @@ def _locator_views(locators: Iterable[Locator]) -> list[LocatorView]:
 class Mappings:
     """The handlers of /v1/mappings and /v1/resolve."""
 
-    def __init__(self, machine: Machine, log: OperatorsLog, staleness_s: float) -> None:
+    def __init__(
+        self, machine: Machine, log: OperatorsLog, staleness_s: float, fleet: Fleet
+    ) -> None:
+        self._fleet = fleet
         self._machine = machine
         self._log = log
         self._staleness_s = staleness_s
@@ -131,7 +144,18 @@ class Mappings:
         state = self._machine.state
         term = SearchTerm(search)
         selected = caller.select_tenant(state, tenant)
-        rows = list(state.mappings.values()) if selected is None else _mappings_of(state, selected)
+        start = None if after is None else _parse_cursor(after, state, caller)
+        # During a restore, a mapping may still lack the peer through which its tenant finds it.
+        is_plain_page = limit and not term.text and not state.cluster.restoring
+        total_of_all = None
+        rows: Iterable[Mapping]
+        if selected is not None:
+            rows = _mappings_of(state, selected)
+        elif is_plain_page and state.is_large:
+            rows = await self._of_next_tenants(start[0] if start else DEFAULT_TENANT, limit + 1)
+            total_of_all = len(state.mappings)
+        else:
+            rows = list(state.mappings.values())
 
         def matches(row: Mapping) -> bool:
             addresses = [locator.address for locator in row.locators]
@@ -142,13 +166,27 @@ class Mappings:
             rows,
             matches,
             sort_key=lambda row: place_order(row.key),
-            after=None if after is None else place_order(_parse_cursor(after, state, caller)),
+            after=None if start is None else place_order(start),
         )
         if not limit:
             return (mapping_view(row, state) for row in matching)
         views = [mapping_view(row, state) for row in islice(matching, limit)]
         cursor = f"{views[-1]['tenant']},{views[-1]['prefix']}" if next(matching, None) else None
-        return Page(views, total, cursor)
+        return Page(views, total_of_all or total, cursor)
+
+    async def _of_next_tenants(self, first: TenantId, needed: int) -> Iterator[Mapping]:
+        """Return the mappings of a tenant, and of as many later ones as have ``needed`` more."""
+        await self._fleet.settle()
+        state = self._machine.state
+        tenants = [first]
+        last = first
+        while needed > 0 and (batch := self._fleet.tenants.numbers_from(last + 1, ROWS_PER_BATCH)):
+            for last in batch:
+                if needed > 0 and (count := state.mapping_counts[last]):
+                    tenants.append(last)
+                    needed -= count
+            await asyncio.sleep(0)
+        return (row for tenant in tenants for row in _mappings_of(state, tenant))
 
     def show_mapping(
         self,

@@ -1,7 +1,8 @@
 """Search and paging in tables of a hundred thousand rows.
 
-Peers have an index (``admin.fleet``). For other tables ``scan`` reads all rows, and yields to the
-event loop every few hundred. A page may or may not reflect changes made during its scan.
+Peers, tenants and tokens have an index (``admin.fleet``). Otherwise ``scan`` reads all rows, and
+yields to the event loop every few hundred.
+A page may or may not reflect changes made during its scan.
 """
 
 import asyncio
@@ -73,6 +74,19 @@ class SearchTerm:
         """Return whether the search term is an address or prefix that overlaps a given prefix."""
         wanted = self.prefix
         return wanted is not None and any(overlaps(wanted, prefix) for prefix in prefixes)
+
+
+def cut_page(
+    rows: Iterator[RowT], limit: int | None, cursor_of: Callable[[RowT], str]
+) -> tuple[Iterable[RowT], str | None]:
+    """Return the first ``limit`` rows, and the cursor after them if there are more.
+
+    Without a limit the result is ``rows`` itself, so that they are generated while they are sent.
+    """
+    if limit is None:
+        return rows, None
+    page = list(islice(rows, limit))
+    return page, None if next(rows, None) is None else cursor_of(page[-1])
 
 
 async def scan(

@@ -82,13 +82,13 @@ class AdminApi:
         responders = Responders(machine, log)
         self.peers = Peers(machine, execute, self.fleet)
         self.groups = Groups(machine, self.peers, self.fleet)
-        self.gateways = Gateways(machine, log, execute)
+        self.gateways = Gateways(machine, log, execute, self.fleet)
         self.devices = Devices(machine, self.peers, self.fleet, self.gateways)
         self.revocations = Revocations(machine, confirmations)
-        self.mappings = Mappings(machine, log, staleness_s)
+        self.mappings = Mappings(machine, log, staleness_s, self.fleet)
         self.tenants = Tenants(machine, log, execute, confirmations, self.fleet)
         self.policies = Policies(machine, log, execute, confirmations, self.meter, responders)
-        self.tokens = Tokens(machine, log, execute, confirmations)
+        self.tokens = Tokens(machine, log, execute, confirmations, self.fleet)
         self.invitations = Invitations(machine, log, execute)
         self.servers = Servers(self.name, machine, log, voters, execute, self.invitations)
         self.backups = Backups(config.server, machine, log, execute)
@@ -109,7 +109,9 @@ class AdminApi:
         """Return each shared gateway's health; nothing without a quorum, as it may be stale."""
         with suppress(UnavailableError):  # The replica is starting.
             if now() < self._lease_until() and self._note().authoritative:
-                return of_all_gateways(self.machine.state, self.time.unix_time())
+                return of_all_gateways(
+                    self.machine.state, self.time.unix_time(), self.fleet.maybe_unserved
+                )
         return {}
 
     def routes(self) -> list[Route]:

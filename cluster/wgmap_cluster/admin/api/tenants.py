@@ -2,10 +2,8 @@
 
 import asyncio
 import re
-from functools import cache
-from itertools import islice
 from operator import itemgetter
-from typing import Annotated, Literal, TypeAlias
+from typing import Annotated, TypeAlias
 
 from msgspec.structs import replace
 from pydantic import Field, StrictBool, StringConstraints
@@ -29,7 +27,7 @@ from wgmap_cluster.admin.api.fields import (
     pack_prefixes,
 )
 from wgmap_cluster.admin.api.fleet import StatusCountsView, status_counts
-from wgmap_cluster.admin.api.paging import Cursor, Page, PageSize, scan
+from wgmap_cluster.admin.api.paging import Cursor, Page, PageSize, cut_page, scan
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.fleet import (
     HOSTS_OFFLINE,
@@ -40,6 +38,13 @@ from wgmap_cluster.admin.fleet import (
     narrow,
     natural_order,
     search_text,
+)
+from wgmap_cluster.admin.rankings import (
+    Position,
+    TenantEntry,
+    TenantOrder,
+    TenantState,
+    tenant_state,
 )
 from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.peer_config.agent_config import is_outdated
@@ -71,9 +76,8 @@ _LABEL = "[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
 Search: TypeAlias = Annotated[
     str, Field(max_length=100, description="A part of a name or a description.")
 ]
-TenantState: TypeAlias = Literal["active", "suspended", "deleting"]
 Order: TypeAlias = Annotated[
-    Literal["name", "peers", "offline", "offline_peers", "pool_free"],
+    TenantOrder,
     Field(
         description="By name, most peers, most offline hosts or peers, or fewest free addresses."
     ),
@@ -190,21 +194,13 @@ class DeletedTenantView(TenantView):
     unconfirmed_seats: list[int]  # of its shared gateway; their machines may still serve it
 
 
-def _state_of(row: Tenant) -> TenantState:
-    return "deleting" if row.deleting else "suspended" if row.suspended else "active"
-
-
 def _require_etag(revision: int | None, row: Tenant) -> None:
     """Raise ChangedError if a request's If-Match is given, and is not the tenant's ETag."""
     if revision not in (None, etag(row)):
         raise ChangedError(f"{Reason.CHANGED}: tenant {row.name} is at tag {etag(row)}")
 
 
-def _position(rank: int, name: str) -> tuple[int, str]:
-    return rank, natural_order(name, DEFAULT_TENANT)
-
-
-def _parse_cursor(cursor: str) -> tuple[int, str]:
+def _parse_cursor(cursor: str) -> Position:
     """Convert the paging cursor ``RANK,NAME`` to a sort key in the list of tenants.
 
     The key stays valid if the named tenant is changed or deleted.
@@ -212,7 +208,7 @@ def _parse_cursor(cursor: str) -> tuple[int, str]:
     match = re.fullmatch("(-?[0-9]+),(.+)", cursor)
     if match is None:
         raise ConfigError("after: must be the value in the header Link of the previous page")
-    return _position(int(match[1]), match[2])
+    return int(match[1]), natural_order(match[2], DEFAULT_TENANT)
 
 
 class Tenants:
@@ -245,11 +241,12 @@ class Tenants:
             Route("DELETE", path, self.delete_tenant, Role.ADMIN),
         ]
 
-    async def list_tenants(
+    async def list_tenants(  # noqa: PLR0913  # one for each parameter of the query
         self,
         *,
         search: Search = "",
         state: TenantState | None = None,
+        domain: Domain | None = None,
         order: Order = "name",
         after: Cursor | None = None,
         limit: PageSize | None = None,
@@ -258,37 +255,29 @@ class Tenants:
         """List the tenants: all, or a page if `limit` is given."""
         await self._fleet.settle(caller.tenant)
         wanted = search_text(search.strip())
-
-        def matches(row: Tenant) -> bool:
-            text = search_text(row.name, row.description)
-            return wanted in text and state in (None, _state_of(row))
-
-        @cache  # A rank that changed during the scan would break the order.
-        def rank(number: TenantId) -> int:
-            return self._rank(number, order)
-
-        visible = (row for row in self._machine.state.all_tenants() if caller.sees(row.number))
         start = _parse_cursor(after) if after else None
-        rows, total = await scan(
-            visible, matches, lambda row: _position(rank(row.number), row.name), start
-        )
-        page = list(islice(rows, limit))
-        cursor = f"{rank(page[-1].number)},{page[-1].name}" if next(rows, None) else None
-        return Page(map(self._view, page), total, cursor)
+        tenants = self._fleet.tenants
 
-    def _rank(self, number: TenantId, order: Order) -> int:
-        """Return a tenant's primary sort key. The name breaks ties."""
-        match order:
-            case "name":
-                return int(number != DEFAULT_TENANT)
-            case "peers":
-                return -self._machine.state.own_peer_count(number)
-            case "offline":
-                return -self._fleet.count(HOSTS_OFFLINE, number)
-            case "offline_peers":
-                return -self._fleet.count_unmanaged("offline", number)
-            case "pool_free":
-                return self._fleet.pool_usage(number).free
+        def matches(entry: TenantEntry) -> bool:
+            return (
+                wanted in entry.text
+                and (state is None or state == tenant_state(entry.row))
+                and domain in (None, entry.row.domain)
+            )
+
+        if limit and not wanted and domain is None and caller.tenant is None:
+            entries = tenants.in_order(order, state, start)
+            total = tenants.count(state)
+        else:
+            if caller.tenant is None:
+                visible = list(tenants.entries.values())
+            else:
+                visible = list(filter(None, [tenants.entries.get(caller.tenant)]))
+            entries, total = await scan(visible, matches, lambda each: each.position(order), start)
+        page, cursor = cut_page(
+            entries, limit, lambda last: f"{last.position(order)[0]},{last.row.name}"
+        )
+        return Page((self._view(entry.row) for entry in page), total, cursor)
 
     async def show_tenant(self, tenant: TenantRef, caller: Caller = ROOT) -> TenantView:
         """Show a tenant. The ETag is new after every change, suspension and resumption."""
@@ -463,7 +452,7 @@ class Tenants:
         return {
             "name": row.name,
             "instance_id": number,
-            "state": _state_of(row),
+            "state": tenant_state(row),
             "suspended": row.suspended,
             "overlay": format_prefixes(state.overlay(number)),
             "own_overlay": bool(row.overlay),

@@ -1,6 +1,7 @@
 """Tokens for the API over TCP: create, list and revoke them, and show the caller's own."""
 
 import re
+from operator import attrgetter
 from typing import Annotated, Literal, Self, TypeAlias
 
 from pydantic import AfterValidator, Field, model_validator
@@ -13,7 +14,9 @@ from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.confirmations import Confirmations, ConfirmedView
 from wgmap_cluster.admin.api.executor import Execute
 from wgmap_cluster.admin.api.fields import GatewayName, SeatNumber, TenantRef, format_time, validity
+from wgmap_cluster.admin.api.paging import Cursor, Page, PageSize, cut_page, scan
 from wgmap_cluster.admin.api.route import Route
+from wgmap_cluster.admin.fleet import Fleet
 from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.state.commands import (
     MAX_REWRITTEN_INVITATIONS,
@@ -38,6 +41,9 @@ def _check_name(name: str) -> str:
 
 TokenName: TypeAlias = Annotated[
     str, AfterValidator(_check_name), Field(json_schema_extra={"pattern": f"^{_NAME_PATTERN}$"})
+]
+Search: TypeAlias = Annotated[
+    str, Field(max_length=100, description="A part of the name of a token or of its tenant.")
 ]
 KeepsInvitations: TypeAlias = Annotated[
     bool, Field(description="Do not withdraw the invitations that were made with the token.")
@@ -92,8 +98,14 @@ class Tokens:
     """The handlers of /v1/tokens and /v1/whoami."""
 
     def __init__(
-        self, machine: Machine, log: OperatorsLog, execute: Execute, confirmations: Confirmations
+        self,
+        machine: Machine,
+        log: OperatorsLog,
+        execute: Execute,
+        confirmations: Confirmations,
+        fleet: Fleet,
     ) -> None:
+        self._fleet = fleet
         self._machine = machine
         self._time = ClusterTime(log)
         self._execute = execute
@@ -103,7 +115,7 @@ class Tokens:
         """Return the routes of this resource."""
         return [
             Route("GET", "/v1/whoami", self.show_caller, Role.READ),
-            Route("GET", "/v1/tokens", self.list_tokens, Role.ADMIN),
+            Route("GET", "/v1/tokens", self.list_tokens, Role.ADMIN, list[TokenView]),
             Route("POST", "/v1/tokens", self.create_token, Role.ADMIN),
             Route("DELETE", "/v1/tokens/{name}", self.revoke_token, Role.ADMIN),
         ]
@@ -112,9 +124,34 @@ class Tokens:
         """Show the name, the role and the tenant of the caller."""
         return self._rights_view(origin.operator, caller.role, caller.tenant)
 
-    def list_tokens(self) -> list[TokenView]:
-        """List the tokens, without their secrets."""
-        return [self._view(token) for _, token in sorted(self._machine.state.tokens.items())]
+    async def list_tokens(
+        self,
+        *,
+        search: Search = "",
+        tenant: TenantRef | None = None,
+        after: Cursor = "",
+        limit: PageSize | None = None,
+    ) -> Page[TokenView]:
+        """List the tokens by name, without their secrets: all, or a page if `limit` is given."""
+        state = self._machine.state
+        selected = ROOT.select_tenant(state, tenant)
+        wanted = search.strip().lower()
+        by_name = attrgetter("name")
+
+        def matches(token: Token) -> bool:
+            label = "" if token.tenant is None else state.tenant_label(token.tenant)
+            return wanted in token.name.lower() or wanted in label.lower()
+
+        if selected is not None:
+            own = [state.tokens[name] for name in state.tenant_index.keys(selected, "token")]
+            found, total = await scan(own, matches, by_name, after)
+        elif wanted or limit is None:
+            found, total = await scan(list(state.tokens.values()), matches, by_name, after)
+        else:
+            found = (state.tokens[name] for name in self._fleet.token_names(after, limit + 1))
+            total = len(state.tokens)
+        page, cursor = cut_page(found, limit, by_name)
+        return Page(map(self._view, page), total, cursor)
 
     async def create_token(self, body: NewToken, origin: Origin) -> CreatedTokenView:
         """Create a token. The response is the only copy of its secret; a repetition gets 409."""

@@ -56,7 +56,7 @@ async def test_the_table_the_json_and_the_metric_agree(cluster: Cluster) -> None
         ["acme", "2.00 KiB", "2 B", "3 B", "4 B", "5 B", "6 B", "7 B", "8 B"],
     ]
     [row] = json.loads((await wgmap(cluster, "usage", "--tenant", "acme", "--json")).out)
-    samples = usage_family(cluster.machine.state).samples
+    samples = usage_family(cluster.machine.state, cluster.machine.state.usage).samples
     assert {sample.labels["tenant"] for sample in samples} == {row.pop("tenant")}
     assert {"{path}_{direction}".format(**sample.labels): sample.value for sample in samples} == row
 
@@ -99,7 +99,10 @@ async def test_reports_of_a_gateway_machine_are_rate_limited_per_seat(
     assert placement is not None
     monkeypatch.setattr(log_share, "ENTRY_COST", 10**6)
     handlers = Gateways(
-        cluster.machine, cluster.log, Executor("ms1", cluster.machine, cluster.log).execute
+        cluster.machine,
+        cluster.log,
+        Executor("ms1", cluster.machine, cluster.log).execute,
+        cluster.api.fleet,
     )
 
     async def report(seat: int, problem: str) -> None:

@@ -253,10 +253,14 @@ groups:
           runbook_url: https://github.com/wgmap/wgmap/blob/main/docs/operate/runbooks.md#wgmapfleetoffline
 
       - alert: WgmapTenantOffline
+        # In a large cluster a tenant's series may begin with its outage. The servers then tell its time.
         expr: >-
           max by (tenant) (wgmap_server_tenant_peers_offline) >= 3
           and max by (tenant) (wgmap_server_tenant_peers_offline) >= max by (tenant) (wgmap_server_tenant_peers_online)
-          and max by (tenant) (wgmap_server_tenant_peers_online) <= 0.5 * max by (tenant) (max_over_time(wgmap_server_tenant_peers_online[1h]))
+          and (
+          max by (tenant) (wgmap_server_tenant_peers_online) <= 0.5 * max by (tenant) (max_over_time(wgmap_server_tenant_peers_online[1h]))
+          or time() - max by (tenant) (wgmap_server_tenant_outage_timestamp_seconds) < 3600
+          )
         for: 1m
         labels: {severity: warning}
         annotations:
