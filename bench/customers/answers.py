@@ -6,7 +6,6 @@ last page to a client that asks so often.
 """
 
 import asyncio
-import time
 from collections.abc import Iterator
 from contextlib import AsyncExitStack
 from ipaddress import ip_network
@@ -84,7 +83,7 @@ async def _ask_all(directory: Path, sizes: tuple[int, ...], rounds: int) -> list
 def _make_replica(directory: Path) -> ReplicaClient:
     """Return a client without a replica, which holds the status of a healthy single server."""
     replica = ReplicaClient(directory / "unused.sock")
-    note = ServerNote(1, authoritative=True, reachable_agents=0, wall_s=int(time.time()))
+    note = ServerNote(1, authoritative=True, reachable_agents=0, wall_s=rows.SEEN_S)
     replica.last_status = ReplicaStatus(
         LogStatus("ms1", term=1, applied=1), (), note.encode(), 1, replica.counters()
     )

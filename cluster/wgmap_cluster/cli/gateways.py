@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from wgmap.cli.api_client import Client, path_segment
+from wgmap.errors import ConfigError
 from wgmap_cluster.cli.command import (
     Report,
     confirm,
@@ -13,6 +14,7 @@ from wgmap_cluster.cli.command import (
     with_client,
     yes_option,
 )
+from wgmap_cluster.cli.paging import fetch_rows, more_notice, page_options, row_limit, search_option
 from wgmap_cluster.cli.tables import Row, format_fields, format_table
 
 if TYPE_CHECKING:
@@ -61,23 +63,37 @@ def add_gateway(client: Client, **options: Any) -> Report:
 
 
 @gateway.command("list")
+@search_option("a name")
+@page_options
 @with_client
-def list_gateways(client: Client) -> Report:
+def list_gateways(client: Client, **options: Any) -> Report:
     """List the shared gateways."""
-    views: list[GatewayView] = client.get("/v1/gateways")
-    return Report(views, format_table(map(_row, views), COLUMNS))
+    views, notice = fetch_rows(client, "/v1/gateways", options)
+    return Report(views, format_table(map(_row, views), COLUMNS), notice=notice)
 
 
 @gateway.command("show")
 @name_argument
+@search_option("a tenant's name or state")
+@page_options
 @with_client
-def show_gateway(client: Client, name: str) -> Report:
+def show_gateway(
+    client: Client, name: str, search: str | None, limit: int | None, after: str | None
+) -> Report:
     """Show the machines and tenants of a gateway, and why a tenant is not served."""
+    if after is not None and not after.isdecimal():
+        raise ConfigError("--after: must be the number of a slot")
+    # A gateway has so few slots that one answer holds them all.
     view: GatewayDetailView = client.get(_path(name))
+    wanted = (search or "").lower()
+    found = [row for row in view["slots"] if wanted in f"{row['tenant']} {row['state']}".lower()]
+    following = [row for row in found if after is None or row["slot"] > int(after)]
+    slots = following[: row_limit(client, limit) or None]
+    notice = more_notice(str(slots[-1]["slot"]), len(found)) if slots != following else ""
     paragraphs = [format_fields(_row(view), FIELDS), format_table(view["seats"], SEAT_COLUMNS)]
-    if view["slots"]:
-        paragraphs.append(format_table(view["slots"], SLOT_COLUMNS))
-    return Report(view, "\n\n".join(paragraphs))
+    if slots:
+        paragraphs.append(format_table(slots, SLOT_COLUMNS))
+    return Report({**view, "slots": slots}, "\n\n".join(paragraphs), notice=notice)
 
 
 @gateway.command("set")

@@ -54,20 +54,29 @@ def fetch_rows(
     any.
     """
     query = given(options)
-    limit = query.pop("limit", 0 if wants_json() else None)
+    limit = row_limit(client, query.pop("limit", None))
     everything = {**query, **(unlimited or {})}
-    if limit == 0 or (limit is None and not _is_large(client)):
+    if not limit:
         return Listing(client.get(path, everything))
     try:
-        page = _fetch_pages(client, path, query, limit or TABLE_ROWS)
+        page = _fetch_pages(client, path, query, limit)
     except ConfigError:
         # Some lists of release 0.3 refuse ``limit``. Any other mistake is reported again.
         return Listing(client.get(path, everything)[:limit])
-    if page.after is None:
-        return Listing(page.rows)
-    count = "" if page.total is None else f", {page.total:,} in all"
-    advice = f"use --after {shlex.quote(page.after)}, --search, or --limit 0"
-    return Listing(page.rows, f"there are more{count}; {advice}")
+    return Listing(page.rows, "" if page.after is None else more_notice(page.after, page.total))
+
+
+def row_limit(client: Client, option: int | None) -> int:
+    """Return how many rows to print, or 0 for all, given the value of ``--limit``."""
+    if option is not None:
+        return option
+    return TABLE_ROWS if not wants_json() and _is_large(client) else 0
+
+
+def more_notice(cursor: str, total: int | None) -> str:
+    """Return the notice that says how to see the rows after a page."""
+    count = "" if total is None else f", {total:,} in all"
+    return f"there are more{count}; use --after {shlex.quote(cursor)}, --search, or --limit 0"
 
 
 def _fetch_pages(client: Client, path: str, query: Values, limit: int) -> ListPage:

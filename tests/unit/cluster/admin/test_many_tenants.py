@@ -65,7 +65,8 @@ async def lose_hosts(cluster: Cluster, tenant: int, seen_s: int) -> None:
     """Give a tenant a third host, and take all three offline."""
     await cluster.apply(enrol("host-3", 1000 + tenant, "10.66.0.3/32", tenant=tenant))
     numbers = cluster.machine.state.numbers_in(TenantId(tenant))
-    await cluster.apply(SetPresence(tuple(Presence(each, False, seen_s) for each in numbers)))
+    for is_online in (True, False):
+        await cluster.apply(SetPresence(tuple(Presence(n, is_online, seen_s) for n in numbers)))
     await cluster.api.fleet.settle()
 
 
@@ -169,6 +170,7 @@ async def test_a_small_tenant_of_a_large_cluster_has_series_only_while_a_host_is
         assert len(online) == SMALL_CLUSTER_TENANTS + (not is_online)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("noun", "total"), [("tenant", LARGE + 1), ("token", LARGE), ("mapping", 4 * LARGE)]
 )
@@ -210,7 +212,9 @@ async def test_tokens_are_found_by_tenant_and_by_search_and_follow_changes(large
 async def test_groups_and_invitations_have_pages_and_a_search(large: Cluster) -> None:
     for tenant in ("customer-1", "customer-2", "customer-3"):
         await json_of(large, "invite", "--tenant", tenant)
-        await json_of(large, "group", "add", f"of-{tenant}", "10.66.9.0/24", "--tenant", tenant)
+        await json_of(
+            large, "group", "add", f"of-{tenant}", "--prefix=10.66.9.0/24", "--tenant", tenant
+        )
     for noun in ("group", "invitation"):
         first = await wgmap(large, noun, "list", "--limit", "2")
         cursor = first.err.split("--after ")[1].split(", --search")[0]

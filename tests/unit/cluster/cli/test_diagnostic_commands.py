@@ -20,7 +20,7 @@ from wgmap.identifiers import DEFAULT_TENANT, TenantId
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin.health import MIN_FREE_BYTES
 from wgmap_cluster.cli import doctor_checks
-from wgmap_cluster.cli.mappings import MAX_PAGE_ROWS
+from wgmap_cluster.cli.paging import MAX_PAGE_ROWS
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.runtime.state_dir import make_keys
 from wgmap_cluster.state.commands import Note, Revoke

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import msgspec
 import pytest
@@ -36,6 +37,7 @@ from wgmap_cluster.admin import metrics
 from wgmap_cluster.admin.api import tenants
 from wgmap_cluster.admin.api.fields import format_key
 from wgmap_cluster.admin.feed import Feed
+from wgmap_cluster.admin.gateway_health import GatewayHealth
 from wgmap_cluster.admin.http import auth
 from wgmap_cluster.state.commands import Expire, Hold, SetPresence
 from wgmap_cluster.state.machine import Machine, digest
@@ -166,6 +168,33 @@ async def test_gateway_machines_derive_the_keys_enrolled_with_a_tenants_first_de
             agent = tomllib.loads(member.identity)["agent"]
             assert (agent["name"], agent["instance_id"]) == (peer.name, peer.tenant)
     assert "limited to 1 peers" in await isp.refusal("device add second --tenant acme")
+
+
+async def test_gateways_and_their_tenants_have_pages_and_a_search(isp: Isp) -> None:
+    async def tenants(options: str) -> list[str]:
+        view = json.loads(await isp.run(f"gateway show edge --json {options}"))
+        return [row["tenant"] for row in view["slots"]]
+
+    for name in ("acme", "globex"):
+        await isp.add_customer(name)
+    assert await tenants("--limit 1") == ["acme"]
+    assert await tenants("--after 0") == await tenants("--search LOB") == ["globex"]
+    await isp.run(ADD_WEST)
+    for options, name in (("--limit 1", "edge"), ("--after edge", "west"), ("--search es", "west")):
+        [view] = json.loads(await isp.run(f"gateway list --json {options}"))
+        assert view["name"] == name
+
+
+async def test_status_examines_no_tenant_that_its_gateway_serves(isp: Isp) -> None:
+    for name in ("acme", "globex"):
+        await isp.add_customer(name)
+    for seat in SEATS:
+        await isp.report(seat)
+    await isp.hold(1)
+    await isp.opened.cluster.api.fleet.settle()
+    with patch.object(GatewayHealth, "_fault", autospec=True, return_value=None) as examine:
+        await isp.warnings()
+    assert {call.args[1].name for call in examine.call_args_list} == {"globex"}
 
 
 async def test_the_gateway_exit_option_enables_and_disables_a_tenants_internet_breakout(
