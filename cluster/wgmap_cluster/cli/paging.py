@@ -61,8 +61,9 @@ def fetch_rows(
     try:
         page = _fetch_pages(client, path, query, limit)
     except ConfigError:
-        # Some lists of release 0.3 refuse ``limit``. Any other mistake is reported again.
-        return Listing(client.get(path, everything)[:limit])
+        # Some lists of release 0.3 refuse ``limit``, and have no cursor with which a table
+        # could be continued. Any other mistake in the query is reported again.
+        return Listing(client.get(path, everything)[: options.get("limit")])
     return Listing(page.rows, "" if page.after is None else more_notice(page.after, page.total))
 
 
