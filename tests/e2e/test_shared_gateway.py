@@ -26,7 +26,7 @@ import pytest
 
 from support.builders.policies import rule
 from support.connections import Outcome, attempt, drain, listening, never_limit_icmp, open_socket
-from support.lab import execute, program, running_lab
+from support.lab import enlarge_cluster, execute, program, running_lab
 from support.signals import kill, kill_remaining
 from support.waiting import TIMEOUT_S, wait_until
 from wgmap.clock import now
@@ -702,3 +702,24 @@ def test_suspension_and_deletion_leave_nothing_behind(gateway: SharedGateway) ->
         with leaves_nothing(gateway, "evil"):
             gateway.lab.wgmap("tenant", "delete", "evil", "--with-peers")
         reconnect(gateway, "basic")
+
+
+@pytest.mark.guarantee
+def test_in_a_large_cluster_no_byte_is_lost_at_a_stop_or_a_deletion(gateway: SharedGateway) -> None:
+    machine = holder(gateway)
+    wait_until_working(gateway, "acme")
+    enlarge_cluster(gateway.lab)
+    wait_until(lambda: "is_large" in (machine.directory / LIST_FILE).read_text(), machine.describe)
+    machine.stop()
+    before = usage(gateway)["exit_out"]
+    use_exit(gateway, 3)
+    machine.start()
+    # Only a supervisor's first sample is due at once.
+    wait_until(lambda: usage(gateway)["exit_out"] == before + 3000, machine.describe)
+    use_exit(gateway, 4)
+    machine.stop()
+    assert usage(gateway)["exit_out"] == before + 7000
+    machine.start()
+    use_exit(gateway, 5)
+    gateway.lab.wgmap("tenant", "delete", "acme", "--with-peers")
+    assert f"exit_out {before + 12000} bytes" in gateway.lab.wgmap("audit", "--json")

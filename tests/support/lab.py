@@ -22,6 +22,7 @@ import psutil
 from support import stalls
 from support.diagnostics import agent_state, observed
 from support.waiting import TIME_SCALE
+from wgmap.cli.api_client import Client
 from wgmap_chaos.lab import founding, observation, removal, topology
 from wgmap_chaos.lab.inventory import AgentEntry, HostEntry, ServerEntry
 from wgmap_chaos.lab.lab import Lab as Lab  # noqa: PLC0414  # re-exported with its fixture
@@ -29,6 +30,7 @@ from wgmap_chaos.lab.locking import locked
 from wgmap_chaos.lab.shell import program as program  # noqa: PLC0414  # re-exported
 from wgmap_chaos.lab.topology import Topology
 from wgmap_chaos.lab.underlay import Underlay
+from wgmap_cluster.state.state import SMALL_CLUSTER_TENANTS
 
 T = TypeVar("T")
 COMMAND_S = 300.0 * TIME_SCALE  # On slow, busy cores a lab takes over two minutes to start.
@@ -181,3 +183,10 @@ def add_anew(lab: Lab, server: ServerEntry, *options: str, inviter: ServerEntry)
     invitation = lab.wgmap("server", "invite", server.name, *options, server=inviter)
     founding.join(server.netns, server.config, invitation)
     lab.start_servers(server.name)
+
+
+def enlarge_cluster(lab: Lab) -> None:
+    """Add so many empty tenants that the lab's cluster is large (``State.is_large``)."""
+    client = Client(lab.file.servers[0].admin_socket)
+    for number in range(SMALL_CLUSTER_TENANTS + 1):
+        client.change("POST", "/v1/tenants", {"name": f"empty{number}"})

@@ -53,6 +53,7 @@ from wgmap_agent.shared_gateway.processes import ProcessLauncher
 from wgmap_agent.shared_gateway.slots import Slots
 from wgmap_agent.shared_gateway.surroundings import find_machine
 from wgmap_agent.shared_gateway.units import UnitLauncher
+from wgmap_agent.shared_gateway.usage import GatewayUsage
 
 INTERVAL_S = 1.0
 SURVEY_S = 10.0  # between two looks at the machine's addresses, networks and units
@@ -146,7 +147,7 @@ class Supervisor:
         self._running: set[int] = set()
         self._neighbours = 0  # the kernel's lowest total since the last check of all slots
         self._floating = FloatingAddress(network, self._slots, self._core.on_failure)
-        self._final_counters: dict[str, TenantBytes] = {}  # of former tenants, until reported
+        self._usage = GatewayUsage()
         self._reported: SeatReport | None = None  # without its counters
         # After a restart, the first report waits until the running agents have been checked.
         self._reported_at = now() if self._listed else -inf
@@ -156,7 +157,7 @@ class Supervisor:
         self._problems: dict[str, str] = {}  # by job
 
     async def run(self) -> None:
-        """Run all jobs until a signal arrives, and then report the counters once more."""
+        """Run all jobs until a signal arrives, and then report all counters."""
         stopped = asyncio.Event()
         jobs = (
             self._repeat("report", self._report_if_due),
@@ -180,7 +181,10 @@ class Supervisor:
             # Silent servers can delay the report until systemd kills us, or until a further flush.
             await self._table.repair_before_stop()
             with suppress(WgmapError):
-                await self._report(self._table.read_counters())
+                self._usage.on_sample(now(), self._table.read_counters())
+                await self._report(self._usage.remaining())
+                while counters := self._usage.remaining():  # A tenant may have several epochs.
+                    await self._report(counters)
             await self._table.repair_before_stop()
 
     async def _repeat(
@@ -297,7 +301,7 @@ class Supervisor:
     async def _fit_table(self) -> None:
         if plan := self._plan:
             tenants = [Tenant(each.id, each.slot, each.has_exit) for each in plan.listed.tenants]
-            self._final_counters |= self._table.fit(plan.machine, tenants)
+            self._usage.on_removal(self._table.fit(plan.machine, tenants))
 
     async def _limit_neighbours(self) -> None:
         """Disconnect the slots that exceed their ARP/ND quota, so that they are replaced."""
@@ -365,22 +369,24 @@ class Supervisor:
         return SeatReport(problems, slots=self._occupied, has_address=self._floating.is_here)
 
     async def _report_if_due(self) -> None:
-        has_news = self._final_counters or self._make_report() != self._reported
+        has_news = self._usage.ended() or self._make_report() != self._reported
         if now() >= self._counted_at + REPORT_INTERVAL_S:
-            await self._report(self._table.read_counters())
+            self._usage.on_sample(now(), self._table.read_counters())
+            is_large = self._listed is not None and self._listed.is_large
+            await self._report(self._usage.due(now(), is_large=is_large))
             self._counted_at = now()
         elif has_news and now() >= self._reported_at + REPORT_GAP_S:
-            await self._report({})  # All counters would make a large entry in the servers' log.
+            # All counters would make a large entry in the servers' log.
+            await self._report(self._usage.ended())
 
-    async def _report(self, counted: dict[str, TenantBytes]) -> None:
+    async def _report(self, counters: dict[str, TenantBytes]) -> None:
         report = self._make_report()
-        counters = counted | self._final_counters
         await asyncio.to_thread(
             self._reports.report, msgspec.structs.replace(report, counters=counters)
         )
         self._reported = report
         self._reported_at = now()
-        self._final_counters = dict(self._final_counters.items() - counters.items())
+        self._usage.on_reported(counters)
 
     async def _log_unanswered_clients(self) -> None:
         """Log once when handshake responses begin to be dropped, so no tenant floods the log."""

@@ -45,7 +45,7 @@ class TenantLists:
         self._entries[gateway.name] = entries
         address = str(ip_address(gateway.address))
         key = str(PublicKey(gateway.public_key))
-        return TenantList(gateway.name, address, key, tuple(entries.values()))
+        return TenantList(gateway.name, address, key, tuple(entries.values()), state.is_large)
 
 
 def _entry(state: State, tenant: Tenant, placement: Placement) -> ListedTenant:

@@ -1,11 +1,15 @@
 """``wgmap usage``: traffic accounting for tenants and devices, in bytes."""
 
+from typing import Any
+
 import click
 
 from wgmap.cli.api_client import Client
 from wgmap.cli.output import format_size
 from wgmap.cli.program import wants_json
+from wgmap.errors import ConfigError
 from wgmap_cluster.cli.command import Report, given, tenant_filter, with_client
+from wgmap_cluster.cli.paging import fetch_rows, page_options, search_option
 from wgmap_cluster.cli.tables import Row, format_table
 
 TENANT_FIELDS = (
@@ -31,8 +35,10 @@ DEVICE_NOTICE = "do not bill these: gateways report them, and start at 0 after a
     help="Show the devices of one tenant instead, as their gateways report them.",
 )
 @tenant_filter
+@search_option("a tenant's name or description")
+@page_options
 @with_client
-def usage(client: Client, tenant: str | None, *, devices: bool) -> Report:
+def usage(client: Client, tenant: str | None, *, devices: bool, **paging: Any) -> Report:
     """Show each tenant's traffic, for billing.
 
     Bill GATEWAY (devices on a shared gateway) and RELAY (hosts without a direct path). EXIT is the
@@ -40,11 +46,19 @@ def usage(client: Client, tenant: str | None, *, devices: bool) -> Report:
     because unauthenticated senders can add to it.
 
     The totals only grow, so a month's traffic is the difference between two readings. "In" is
-    towards the operator's machines. --json has the exact numbers.
+    towards the operator's machines. --json has the exact numbers, of all tenants.
     """
-    rows = client.get("/v1/usage/devices" if devices else "/v1/usage", given({"tenant": tenant}))
-    fields, notice = (DEVICE_FIELDS, DEVICE_NOTICE) if devices else (TENANT_FIELDS, TENANT_NOTICE)
-    return Report(rows, _format(rows, fields), notice="" if wants_json() else notice)
+    if devices:
+        if given(paging):
+            raise ConfigError(
+                "--search, --limit and --after cannot be combined with --devices"
+            )
+        rows = client.get("/v1/usage/devices", given({"tenant": tenant}))
+        advice = "" if wants_json() else DEVICE_NOTICE
+        return Report(rows, _format(rows, DEVICE_FIELDS), notice=advice)
+    rows, more = fetch_rows(client, "/v1/usage", {"tenant": tenant, **paging})
+    notices = filter(None, ("" if wants_json() else TENANT_NOTICE, more))
+    return Report(rows, _format(rows, TENANT_FIELDS), notice="\nwgmap: ".join(notices))
 
 
 def _format(rows: list[Row], fields: tuple[str, ...]) -> str:

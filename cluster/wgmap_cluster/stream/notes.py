@@ -42,6 +42,7 @@ class ServerNote(msgspec.Struct, frozen=True, array_like=True):
     backup_time: int | None = None  # ``state_dir.backup_time``; None if backups are switched off
     encrypts_backups: bool = False  # whether ``backup.encrypt_to`` is set
     is_userspace: bool = False  # whether its control tunnels use wireguard-go
+    owes_usage: bool = False  # whether the log lacks bytes that it relayed for a suspended tenant
 
     def encode(self) -> bytes:
         """Encode the note as msgpack."""

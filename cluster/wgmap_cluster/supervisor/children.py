@@ -37,7 +37,12 @@ class Child:
     """One child process of a server, such as the responder, across all its restarts."""
 
     def __init__(
-        self, name: str, module: str, *arguments: str, descriptors: Sequence[int] = ()
+        self,
+        name: str,
+        module: str,
+        *arguments: str,
+        descriptors: Sequence[int] = (),
+        stop_timeout_s: float = STOP_TIMEOUT_S,
     ) -> None:
         """Prepare to run a Python ``module`` that inherits the file ``descriptors``."""
         self.name = name
@@ -49,6 +54,7 @@ class Child:
         launcher = (sys.executable, "-P", "-m", watchdog.__name__, str(os.getpid()))
         self._command = (*launcher, module, *arguments)
         self._descriptors = descriptors
+        self._stop_timeout_s = stop_timeout_s
         self._time_left_s = 0.0  # until the next heartbeat is overdue
 
     async def supervise(self, on_start: Callable[[], None]) -> NoReturn:
@@ -102,7 +108,7 @@ class Child:
         with contextlib.suppress(ProcessLookupError):
             process.terminate()
             try:
-                async with asyncio.timeout(STOP_TIMEOUT_S):
+                async with asyncio.timeout(self._stop_timeout_s):
                     await process.wait()
             except TimeoutError:
                 _LOG.warning(f"{self.name} did not exit in time; killing it")

@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X
 from msgspec import Meta, Struct
 
 from wgmap.identifiers import TenantId
+from wgmap.protocol.usage_schedule import SAMPLE_S
 from wgmap.wg.keys import PrivateKey, PublicKey
 
 SEATS = (1, 2)
@@ -28,7 +29,7 @@ FIRST_PORT = 20_000
 PORTS_PER_SLOT = 3
 LAST_PORT = FIRST_PORT + PORTS_PER_SLOT * SLOTS - 1
 LINK_NETWORK = "198.18.0.0/15"  # of the links between a machine and its tenants
-REPORT_INTERVAL_S = 30.0  # A machine also reports soon after each change.
+REPORT_INTERVAL_S = SAMPLE_S  # A machine also reports soon after each change.
 SILENCE_S = 120.0  # without a report; then the machine counts as gone
 SIGNED_GROUP = "shared-gateway"  # its name in a signed tenant, where no server chooses names
 MAX_PROBLEM = 120  # characters; the servers cut off the rest
@@ -126,13 +127,14 @@ class ListedTenant(Struct, frozen=True, omit_defaults=True):
     signer_salt: bytes = b""  # a public key, for ``derive_certified_keys``
 
 
-class TenantList(Struct, frozen=True):
+class TenantList(Struct, frozen=True, omit_defaults=True):
     """A gateway and all tenants that it must serve. Only a server with a quorum sends it."""
 
     name: str
     address: str  # the floating one, IPv4
     key: str  # the public half of the machines' secret
     tenants: tuple[ListedTenant, ...]  # in the order of their slots, without the suspended ones
+    is_large: bool = False  # the cluster, for ``UsageSchedule``; release 0.3 lacks and ignores it
 
     @property
     def slots(self) -> tuple[int, ...]:

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from support.lab import Lab, execute, program, running_lab
+from support.lab import Lab, enlarge_cluster, execute, program, running_lab
 from support.lisp_client import KEY, Voice, ports
 from support.netns import Namespace
 from support.signals import kill, terminate
@@ -184,6 +184,7 @@ def check_relay_usage(lab: Lab) -> None:
         rows = json.loads(lab.wgmap("usage", "--json", check=False) or "[]")
         return {row["tenant"]: row["relay_out"] for row in rows}
 
+    enlarge_cluster(lab)  # There the bytes would wait for minutes, but for the stop.
     relayed = in_kernel()
     for _ in range(2):
         pid = lab.role_pid("ms1", "replica")
@@ -192,7 +193,7 @@ def check_relay_usage(lab: Lab) -> None:
         asyncio.run(lab.wait_for_restart("ms1", "replica", pid))
         counted = wait_until(totals, "the new replica answers")
         assert relayed <= sum(counted.values()) <= in_kernel()
-        assert all(counted.values())
+        assert all((counted["default"], counted["other"]))
 
 
 def data_port(agent: AgentEntry) -> socket.socket:

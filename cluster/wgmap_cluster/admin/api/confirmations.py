@@ -15,6 +15,7 @@ from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.stream.notes import ServerNote
 
 POLL_S = 0.02  # between two checks of the servers' notes, whose arrival raises no event
+USAGE_WAIT_S = 5.0  # for the relays' last readings of a tenant, which need under a second
 Notes: TypeAlias = dict[str, ServerNote | None]  # by the name of the server
 
 
@@ -80,3 +81,17 @@ class Confirmations:
             "confirmed": confirmed,
             "unconfirmed": sorted(notes.keys() - confirmed),
         }
+
+    async def wait_for_relay_usage(self) -> None:
+        """Wait until the log has the relayed bytes of the tenants that are suspended now.
+
+        The wait ends after USAGE_WAIT_S, since a server may be down.
+        """
+        index = self._machine.index
+        deadline = now() + USAGE_WAIT_S
+        while now() < deadline:
+            with suppress(UnavailableError):  # The replica restarts.
+                notes = filter(None, self._collect_notes().values())
+                if all(note.applied >= index and not note.owes_usage for note in notes):
+                    return
+            await asyncio.sleep(POLL_S)

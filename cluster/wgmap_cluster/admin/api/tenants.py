@@ -324,13 +324,16 @@ class Tenants:
         await self._execute(command)
         state = self._machine.state
         left = state.placement(number) if is_leaving(state, number) else None
+        # A machine's counters count only while the tenant has its placement. In a large cluster
+        # they hold minutes of traffic, so the placement stays until the machines have reported.
+        seats = await self._wait_for_seats(left) if state.is_large else None
         while is_leaving(self._machine.state, number):
             await self._execute(LeaveGateway(number, origin))
         new = await self.show_tenant(number)
         return {
             **new,
             "left_gateway": left.gateway if left else None,
-            "unconfirmed_seats": await self._wait_for_seats(left),
+            "unconfirmed_seats": await self._wait_for_seats(left) if seats is None else seats,
             "outdated_devices": await self._count_outdated_devices(old, new),
         }
 
@@ -387,21 +390,27 @@ class Tenants:
         """
         row = self._find(tenant)
         number = row.number
+        is_large = self._machine.state.is_large
+        # In a large cluster the machines hold minutes of usage, even of a tenant whose last peer
+        # has gone. A suspension makes them report it, for the totals in the audit trail.
+        suspends = with_peers or (is_large and not self._machine.state.own_peer_count(number))
         # An interrupted deletion has suspended the tenant, and is repeated with the earlier ETag.
-        if not (with_peers and revision == etag(replace(row, suspended=False))):
+        if not (suspends and revision == etag(replace(row, suspended=False))):
             _require_etag(revision, row)
         view = await self.show_tenant(number)
         placement = self._machine.state.placement(number)
         hosts = 0
         seats: list[int] = []
-        if with_peers and number != DEFAULT_TENANT:
+        if suspends and number != DEFAULT_TENANT:
             if not row.suspended:
                 await self._execute(SuspendTenant(number, True, origin))
             hosts = await self._wait_for_hosts(number)
             seats = await self._wait_for_seats(self._machine.state.placement(number))
+            if is_large:
+                await self._confirmations.wait_for_relay_usage()
         while self._machine.state.tenant(number):
             await self._execute(DeleteTenant(number, origin, with_peers))
-        if not with_peers:  # It was not suspended, so the machines learn of its end only now.
+        if not suspends:  # It was not suspended, so the machines learn of its end only now.
             seats = await self._wait_for_seats(placement)
         return {**view, "unconfirmed_hosts": hosts, "unconfirmed_seats": seats}
 

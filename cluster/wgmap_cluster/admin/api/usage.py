@@ -5,26 +5,38 @@ A gateway reports a device's bytes to any one server, so a request for them asks
 
 from collections.abc import Iterator
 from hashlib import sha256
+from itertools import islice
+from operator import attrgetter
+from typing import Annotated, TypeAlias
 
+from pydantic import Field
 from typing_extensions import TypedDict
 
-from wgmap.identifiers import PeerNumber, TenantId
+from wgmap.identifiers import DEFAULT_TENANT, PeerNumber, TenantId
 from wgmap.protocol.shared_gateways import SeatReport
 from wgmap_cluster.admin.api.caller import ROOT, Caller
-from wgmap_cluster.admin.api.fields import PeerName, TenantRef
+from wgmap_cluster.admin.api.fields import MAX_TENANT, PeerName, TenantRef
+from wgmap_cluster.admin.api.paging import Page, PageSize, scan
 from wgmap_cluster.admin.api.route import Barrier, Route
+from wgmap_cluster.admin.api.tenants import Search
+from wgmap_cluster.admin.fleet import search_text
 from wgmap_cluster.admin.responders import Responders
 from wgmap_cluster.admin.tenant_lists import placed_tenants
 from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.state.commands import Origin, Reading, RecordUsage
 from wgmap_cluster.state.machine import Machine
-from wgmap_cluster.state.rows import EPOCH_ID_BYTES, Peer, Role, Traffic
+from wgmap_cluster.state.rows import EPOCH_ID_BYTES, Peer, Role, Tenant, Traffic
 from wgmap_cluster.state.state import State
 from wgmap_cluster.state.usage import totals_of, usage_commands
 from wgmap_cluster.stream.messages import DeviceUsage, DeviceUsageQuery, DeviceUsageReply
 from wgmap_cluster.stream.notes import connected_notes
 
 DEVICES_PER_QUERY = 1000  # A reply has up to 46 bytes for each, and must fit into 64 KiB.
+
+Cursor: TypeAlias = Annotated[
+    TenantId,
+    Field(ge=0, le=MAX_TENANT, description="The instance ID of the previous page's last tenant."),
+]
 
 
 class UsageView(TypedDict):
@@ -99,16 +111,44 @@ class UsageReports:
         ]
 
     async def list_usage(
-        self, tenant: TenantRef | None = None, caller: Caller = ROOT
-    ) -> Iterator[UsageView]:
+        self,
+        tenant: TenantRef | None = None,
+        *,
+        search: Search = "",
+        after: Cursor | None = None,
+        limit: PageSize | None = None,
+        caller: Caller = ROOT,
+    ) -> Page[UsageView]:
         """List each tenant's bytes through shared gateways, their exits, and the servers' relays.
 
+        The list has all tenants, or a page if `limit` is given. Its order is that of the instance
+        IDs, so a tenant that is renamed between two pages is neither missed nor repeated.
         The totals never decrease, whichever server answers, so the request needs a quorum.
         """
         state = self._machine.state
         selected = caller.select_tenant(state, tenant)
-        numbers = [row.number for row in state.all_tenants()] if selected is None else [selected]
-        return (_view(state, number) for number in numbers if state.tenant(number))
+        wanted = search_text(search.strip())
+
+        def matches(row: Tenant) -> bool:
+            return wanted in search_text(row.name, row.description)
+
+        if selected is not None:
+            visible = filter(None, [state.tenant(selected)])
+            rows, total = await scan(visible, matches, attrgetter("number"), after)
+        elif wanted:
+            rows, total = await scan(
+                state.tenants_after(None), matches, attrgetter("number"), after
+            )
+        else:
+            rows = state.tenants_after(after)
+            total = len(state.tenants) + (DEFAULT_TENANT not in state.tenants)
+        cursor = None
+        if limit is not None:
+            page = list(islice(rows, limit))
+            cursor = str(page[-1].number) if next(rows, None) else None
+            rows = iter(page)
+        views = (_view(state, row.number) for row in rows if state.tenant(row.number))
+        return Page(views, total, cursor)
 
     async def list_device_usage(
         self, tenant: TenantRef | None = None, name: PeerName = "", caller: Caller = ROOT

@@ -7,23 +7,28 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from support.builders import groups
-from support.builders.admin_cluster import Cluster, serving, wgmap
+from support.builders.admin_cluster import Cluster, json_of, serving, wgmap
 from support.builders.state_machine import ORIGIN
+from support.calls import count_calls
 from support.fakes.contacts import Responders
+from support.waiting import eventually
 from wgmap.cli.api_client import Client
 from wgmap.errors import TooFastError
 from wgmap.identifiers import PeerNumber, TenantId
-from wgmap.protocol.shared_gateways import SeatReport
+from wgmap.protocol.shared_gateways import SeatReport, TenantBytes
 from wgmap.wg.keys import PrivateKey
 from wgmap_cluster.admin.api.executor import Executor
 from wgmap_cluster.admin.api.gateways import Gateways
 from wgmap_cluster.admin.metrics import usage_family
 from wgmap_cluster.state.commands import Reading, RecordUsage
-from wgmap_cluster.state.rows import Traffic
+from wgmap_cluster.state.rows import Tenant, Traffic, Usage
+from wgmap_cluster.state.state import SMALL_CLUSTER_TENANTS
 from wgmap_cluster.stream import log_share
 from wgmap_cluster.stream.messages import DeviceUsage
+from wgmap_cluster.stream.notes import ServerNote
 
 PATHS = "GATEWAY", "EXIT", "RELAY", "OTHER"
 
@@ -126,3 +131,106 @@ async def test_device_usage_shows_the_newest_report_from_any_server(cluster: Clu
         "phone   default  10 B         20 B          gw1",
         "spare   default  -            -             -",
     ]
+
+
+def add_tenants(cluster: Cluster, count: int = SMALL_CLUSTER_TENANTS) -> list[str]:
+    """Add tenants behind acme, by default enough for a large cluster. Return their names."""
+    rows = [Tenant(TenantId(number), name=f"t{number}") for number in range(100, 100 + count)]
+    for row in rows:
+        cluster.machine.state.put(row)
+    return [row.name for row in rows]
+
+
+async def test_a_large_clusters_table_has_one_page_and_its_json_every_row(cluster: Cluster) -> None:
+    names = ["default", "acme", *add_tenants(cluster)]
+    assert [row["tenant"] for row in await json_of(cluster, "usage")] == names
+    first = await wgmap(cluster, "usage")
+    assert [line.split()[0] for line in first.out.splitlines()[1:]] == names[:100]
+    assert "258 in all; use --after 197" in first.err
+    second = await wgmap(cluster, "usage", "--after=197")
+    assert [line.split()[0] for line in second.out.splitlines()[1:]] == names[100:200]
+    found = await json_of(cluster, "usage", "--search=T35", "--after=351", "--limit=2")
+    assert [row["tenant"] for row in found] == ["t352", "t353"]
+
+
+async def test_pages_neither_miss_nor_repeat_a_tenant_while_others_change(cluster: Cluster) -> None:
+    for number in (8, 9, 10):
+        await cluster.set_tenant(number)
+    page = await cluster.api.usage.list_usage(limit=3)
+    assert [row["tenant"] for row in page.rows] == ["default", "acme", "t8"]
+    await cluster.set_tenant(7, name="zebra")
+    await cluster.set_tenant(10, name="aardvark")
+    await cluster.api.tenants.delete_tenant("t8", ORIGIN)
+    page = await cluster.api.usage.list_usage(after=TenantId(int(page.after or 0)), limit=2)
+    assert [row["tenant"] for row in page.rows] == ["t9", "aardvark"]
+    assert (page.total, page.after) == (4, None)
+
+
+async def test_a_page_costs_no_more_in_a_larger_cluster(cluster: Cluster) -> None:
+    def read_page() -> None:
+        with pytest.raises(StopIteration) as finished:
+            cluster.api.usage.list_usage(after=TenantId(110), limit=10).send(None)
+        assert len(list(finished.value.value.rows)) == 10
+
+    add_tenants(cluster, 400)
+    calls = count_calls(read_page)
+    add_tenants(cluster, 4000)
+    assert count_calls(read_page) < 1.2 * calls
+
+
+@pytest.mark.parametrize("change", ["leave", "delete", "delete with peers"])
+async def test_a_large_cluster_bills_the_last_counters_of_a_tenant_that_leaves_its_gateway(
+    cluster: Cluster, change: str
+) -> None:
+    async def send(method: str, path: str, **body: object) -> None:
+        await asyncio.to_thread(Client(cluster.socket).change, method, f"/v1/{path}", body)
+
+    async def is_listed() -> bool:
+        path = "/v1/gateways/edge/seats/1/tenants"
+        return bool((await asyncio.to_thread(Client(cluster.socket).get, path))["tenants"])
+
+    await send("POST", "gateways", name="edge", address="192.0.2.100", key=new_key())
+    await cluster.api.gateways.place(TenantId(7), cluster.machine.state.gateways["edge"], ORIGIN)
+    placement = cluster.machine.state.placement(TenantId(7))
+    assert placement is not None
+    add_tenants(cluster)
+    await send("POST", "gateways/edge/seats/1", slots=[placement.slot])
+    arguments = {
+        "leave": ("set", "acme", "--gateway=none"),
+        "delete": ("delete", "acme"),
+        "delete with peers": ("delete", "acme", "--with-peers"),
+    }
+    command = asyncio.create_task(wgmap(cluster, "tenant", *arguments[change]))
+    while await is_listed():
+        assert not command.done() or not await is_listed(), command.result().err
+    start = cluster.log.index
+    last = SeatReport(counters={placement.id: TenantBytes("e", gateway_in=123)})
+    await cluster.api.gateways.report_seat("edge", 1, last, ORIGIN)
+    first_change = cluster.machine.changes.since(start)
+    assert first_change is not None
+    assert any(isinstance(row, Usage) for row in first_change.rows), "before the slot is free"
+    assert (await command).code == 0
+    if change == "leave":
+        assert (await json_of(cluster, "usage", "--tenant=acme"))[0]["gateway_in"] == 123
+    else:
+        assert cluster.machine.state.audit_trail().last(1)[0].detail == "gateway_in 123 bytes"
+
+
+async def test_a_large_cluster_deletes_a_tenant_only_after_the_relays_have_reported(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    add_tenants(cluster)
+    plain_note = cluster.note
+    notes_read = 0
+
+    def note() -> ServerNote:
+        nonlocal notes_read
+        notes_read += 1
+        return replace(plain_note(), owes_usage=not cluster.machine.state.usage)
+
+    monkeypatch.setattr(cluster, "note", note)
+    deletion = asyncio.create_task(cluster.api.tenants.delete_tenant("acme", ORIGIN))
+    await eventually(lambda: notes_read > 3 or deletion.done())
+    await cluster.apply(RecordUsage("ms1", (Reading(TenantId(7), b"", Traffic(relay_in=5)),)))
+    await deletion
+    assert cluster.machine.state.audit_trail().last(1)[0].detail == "relay_in 5 bytes"

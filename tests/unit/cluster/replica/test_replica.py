@@ -23,6 +23,7 @@ from support.builders.state_machine import (
     prefix,
     register,
     server,
+    set_tenant,
 )
 from support.fakes.interface import MemoryInterface
 from support.fakes.log import MemoryLog
@@ -51,6 +52,7 @@ from wgmap_cluster.state.commands import Done, Refused
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import Tenant
+from wgmap_cluster.state.state import SMALL_CLUSTER_TENANTS
 from wgmap_cluster.stream.messages import SOCKET_NAME, Frame, ResponderNote
 
 CONFIG = """
@@ -101,6 +103,36 @@ async def test_a_replica_with_an_empty_log_does_not_bootstrap_a_cluster(whole: W
     async with whole.running():
         await eventually(lambda: whole.log.barriers > 5)
         assert not whole.machine.state.cluster.id
+
+
+async def test_relayed_bytes_are_committed_at_a_suspension_and_all_before_the_stop(
+    whole: Whole, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    numbers = [TenantId(number) for number in range(1, 2 * SMALL_CLUSTER_TENANTS)]
+    samples = 0
+
+    async def read_counters(_key: bytes) -> dict[TenantId, int]:
+        nonlocal samples
+        samples += 1
+        return dict.fromkeys(numbers, 0 if samples == 1 else 10)
+
+    monkeypatch.setattr(module, "read_relay_usage", read_counters)
+    monkeypatch.setattr(module, "SAMPLE_S", 0.01)
+    monkeypatch.setattr(module, "SUSPENSIONS_S", 0.01)
+    tunnels = ControlPeers(whole.device.open, whole.machine, whole.directory / "endpoints")
+    tunnels.relay_key = key(1)
+    whole.replica = Replica(whole.config, whole.machine, whole.log, whole.log, tunnels)
+    whole.before(bootstrap(), *map(set_tenant, numbers))
+    async with whole.running():
+        await eventually(lambda: samples > 2)
+        state = whole.machine.state
+        waiting = [number for number in numbers if number not in state.usage]
+        assert len(waiting) > commands.MAX_READINGS
+        suspension = commands.SuspendTenant(waiting[0], True, ORIGIN)
+        await whole.replica.decider.submit(commands.encode(suspension))
+        await eventually(lambda: not whole.replica.note().owes_usage)
+        assert waiting[0] in state.usage
+    assert [state.usage[number].totals.relay_in for number in numbers] == [10] * len(numbers)
 
 
 async def test_the_leader_promotes_every_server_in_the_table_to_a_raft_voter(whole: Whole) -> None:

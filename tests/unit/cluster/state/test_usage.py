@@ -177,22 +177,23 @@ def test_an_in_flight_usage_reading_is_refused_once_its_token_is_revoked(placed:
 def sample(driver: Driver, relay: RelayUsage, *counts: int) -> int:
     """Take samples of the kernel's counter, commit only the last, and return the total."""
     for count in counts:
-        relay.add_sample(driver.machine.state, {ACME: count} if count else {})
-    driver.done(RecordUsage("ms1", tuple(relay.readings())))
+        relay.add_sample(0.0, {ACME: count} if count else {})
+    for command in relay.commands(relay.due(0.0)):
+        driver.done(command)
     return totals(driver).relay_out
 
 
 def test_relayed_bytes_are_counted_across_lost_entries_a_counter_reset_and_a_restart(
     driver: Driver,
 ) -> None:
-    relay = RelayUsage()
+    relay = RelayUsage("ms1", driver.machine)
     assert sample(driver, relay, 0, 60, 100) == 100
     assert sample(driver, relay, 110, 0, 20) == 130
-    assert sample(driver, RelayUsage(), 20, 25) == 135
+    assert sample(driver, RelayUsage("ms1", driver.machine), 20, 25) == 135
 
 
 def test_a_new_tenant_does_not_inherit_the_relayed_bytes_of_its_number(driver: Driver) -> None:
-    relay = RelayUsage()
+    relay = RelayUsage("ms1", driver.machine)
     sample(driver, relay, 0, 100)
     driver.done(DeleteTenant(ACME, ORIGIN))
     driver.done(set_tenant(ACME))
