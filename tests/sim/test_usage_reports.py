@@ -242,7 +242,7 @@ def test_a_relays_idle_tenants_cost_no_calls() -> None:
         relay.counters.update(relay.state.tenants.keys())
         relay.tick()
         relay.report(relay.usage.remaining())
-        return count_calls(lambda: (relay.tick(), relay.usage.suspended()))
+        return count_calls(relay.tick) + count_calls(relay.usage.suspended)
 
     assert calls_with(2 * LARGE) == calls_with(LARGE)
 

@@ -50,9 +50,7 @@ def usage(client: Client, tenant: str | None, *, devices: bool, **paging: Any) -
     """
     if devices:
         if given(paging):
-            raise ConfigError(
-                "--search, --limit and --after cannot be combined with --devices"
-            )
+            raise ConfigError("--search, --limit and --after cannot be combined with --devices")
         rows = client.get("/v1/usage/devices", given({"tenant": tenant}))
         advice = "" if wants_json() else DEVICE_NOTICE
         return Report(rows, _format(rows, DEVICE_FIELDS), notice=advice)

@@ -408,7 +408,13 @@ async def read_relay_counters() -> RelayCounters:
 
 async def read_relay_usage(server_key: bytes) -> dict[TenantId, int]:
     """Read the relayed bytes of each tenant, by its number. Raises FirewallError."""
-    listing = json.loads(await _run_nft("-j", "list", "set", "netdev", CONTROL_TABLE, "usage"))
+    output = await _run_nft("-j", "list", "set", "netdev", CONTROL_TABLE, "usage")
+    # The set has every tenant that has ever used the relay, too many for the event loop.
+    return await asyncio.to_thread(_parse_relay_usage, output, server_key)
+
+
+def _parse_relay_usage(output: str, server_key: bytes) -> dict[TenantId, int]:
+    listing = json.loads(output)
     main = int.from_bytes(relay_prefix(server_key).network_address.packed[:8])
     usage = {}
     for item in listing["nftables"][1]["set"].get("elem", ()):

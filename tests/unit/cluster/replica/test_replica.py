@@ -120,7 +120,7 @@ async def test_relayed_bytes_are_committed_at_a_suspension_and_all_before_the_st
     monkeypatch.setattr(module, "SAMPLE_S", 0.01)
     monkeypatch.setattr(module, "SUSPENSIONS_S", 0.01)
     tunnels = ControlPeers(whole.device.open, whole.machine, whole.directory / "endpoints")
-    tunnels.relay_key = key(1)
+    tunnels.relay_key = PublicKey(key(1))
     whole.replica = Replica(whole.config, whole.machine, whole.log, whole.log, tunnels)
     whole.before(bootstrap(), *map(set_tenant, numbers))
     async with whole.running():
