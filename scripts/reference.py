@@ -24,7 +24,7 @@ from sections import ROOT, fill_sections, table
 from wgmap.addresses import Endpoint, HostPort
 from wgmap.cli.exit import EPILOG
 from wgmap.cli.program import format_examples, parameter_help, walk
-from wgmap.daemon.metrics.families import Catalogue
+from wgmap.daemon.metrics.families import Catalogue, process_families
 from wgmap.protocol.cluster_key import ClusterKey
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.cli import main as agent_main
@@ -178,7 +178,7 @@ def metrics() -> str:
         " `GET /health/live` and `GET /health/ready` (see [monitoring](../operate/monitoring.md))."
         " A counter starts at 0 when its process starts. The names in the last column are those of"
         " `GET /v1/counters` and of `wgmap-agent status`.\n\n## wgmap-server\n\n"
-        + _metrics([*server, *server_metrics.gateway_families({})], *servers)
+        + _metrics([*server, *server_metrics.gateway_families({}), *process_families({})], *servers)
         + "\n## wgmap-server on etcd\n\nThese replace the metrics of Raft.\n\n"
         + _metrics(server_metrics.etcd_families({}, {}), server_metrics.ETCD)
         + "\n## wgmap-agent\n\n"

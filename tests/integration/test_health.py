@@ -1,10 +1,11 @@
 """A server's metrics and health checks, while its processes are paused and killed."""
 
 import socket
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import pytest
+from prometheus_client.samples import Sample
 
 from support.builders.tables import request
 from support.netns import paused
@@ -12,6 +13,9 @@ from support.processes.probe import Probe
 from support.processes.supervisor import Server
 from support.signals import kill
 from support.waiting import TIMEOUT_S, wait_until
+from wgmap_cluster.admin import metrics
+from wgmap_cluster.admin.fleet import Fleet
+from wgmap_cluster.admin.replica import ReplicaClient
 from wgmap_cluster.cli.main import main as wgmap
 
 
@@ -85,3 +89,19 @@ def test_metrics_count_the_lookups_received_and_the_peers_enrolled(
     syncs = probe.value("wgmap_server_raft_fsync_seconds_count")
     assert syncs > 0
     assert probe.value("wgmap_server_raft_fsync_seconds_sum") < 10 * syncs
+
+
+def test_histograms_have_the_same_buckets_before_and_after_their_processes_report(
+    probe: Probe,
+) -> None:
+    def buckets(samples: Iterable[Sample]) -> set[tuple[str, str]]:
+        return {(each.name, each.labels["le"]) for each in samples if "le" in each.labels}
+
+    replica = ReplicaClient(Path())  # It has no connection, and so no report.
+    families = metrics.families(replica, {}, None, Fleet(replica.machine), {})
+    unreported = buckets(sample for family in families for sample in family.samples)
+    # The responder's histograms come in the same message as its gauges.
+    wait_until(lambda: probe.value("wgmap_server_responder_index"), "the responder has reported")
+    wait_until(lambda: probe.value("wgmap_server_raft_fsync_seconds_count"), "the log has reported")
+    assert ("wgmap_server_lookup_seconds_bucket", "0.1") in unreported
+    assert buckets(probe.samples()) == unreported

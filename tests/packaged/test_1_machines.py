@@ -45,7 +45,10 @@ def test_the_servers_package_can_be_monitored(site: Site) -> None:
     assert files == {"alerts.yml", "dashboard.json"}
     with site.ms1.namespace.entered(), closing(HTTPConnection("127.0.0.1", 9342)) as connection:
         connection.request("GET", "/metrics")
-        assert b"\nwgmap_server_backup_timestamp_seconds " in connection.getresponse().read()
+        page = connection.getresponse().read().decode()
+    assert "\nwgmap_server_backup_timestamp_seconds " in page
+    for process in ("supervisor", "replica", "responder", "admin"):
+        assert f'\nprocess_resident_memory_bytes{{process="{process}"}} ' in page
 
 
 def test_the_packages_make_no_machine_track_its_connections(site: Site) -> None:

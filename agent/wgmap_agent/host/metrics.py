@@ -6,8 +6,16 @@ from collections.abc import Iterator
 from prometheus_client.core import Metric
 
 from wgmap import __version__
-from wgmap.daemon.metrics.families import MetricSpec, from_counters, gauge, histogram
+from wgmap.daemon.metrics.families import (
+    MetricSpec,
+    from_counters,
+    gauge,
+    histogram,
+    process_families,
+)
+from wgmap.daemon.metrics.histogram import BUCKETS_S
 from wgmap.daemon.metrics.listener import Health
+from wgmap.daemon.metrics.resources import measure
 from wgmap_agent.core.types import GatewayStatus, Status
 
 PREFIX = "wgmap_agent"
@@ -187,7 +195,10 @@ def page(status: Status) -> Iterator[Metric]:
         f"{PREFIX}_tunnel_setup_seconds",
         "Time from the first packet to the established tunnel. Early packets need not wait for it.",
         status.histograms.get("tunnel_setup"),
+        BUCKETS_S,
     )
+    used = measure("self")
+    yield from process_families({"agent": used} if used else {})
     yield from from_counters(PREFIX, COUNTERS, status.counters)
     if status.gateway is not None:
         yield from gateway_page(status.gateway)

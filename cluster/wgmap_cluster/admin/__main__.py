@@ -34,6 +34,7 @@ def main() -> int:
     """Serve the admin API until SIGTERM or SIGINT."""
     parser = argparse.ArgumentParser(prog="wgmap-admin", description=__doc__)
     parser.add_argument("--config", type=Path, required=True)
+    parser.add_argument("--reports-fd", type=int, help="socket of the supervisor's reports")
     options = parser.parse_args()
     log.setup("wgmap-admin")
     with contextlib.suppress(PermissionError):  # The systemd unit may forbid it.
@@ -41,7 +42,7 @@ def main() -> int:
     errors: list[WgmapError] = []
     try:
         with contextlib.suppress(asyncio.CancelledError):
-            asyncio.run(_run(load(options.config, ServerConfig)))
+            asyncio.run(_run(load(options.config, ServerConfig), options.reports_fd))
     except* WgmapError as group:
         errors.append(first_error(group))
     if not errors:
@@ -50,7 +51,7 @@ def main() -> int:
     return errors[0].exit_code
 
 
-async def _run(config: ServerConfig) -> None:
+async def _run(config: ServerConfig, reports_fd: int | None) -> None:
     task = asyncio.current_task()
     assert task is not None, "runs in a task"
     with on_shutdown_signal(task.cancel):
@@ -75,7 +76,9 @@ async def _run(config: ServerConfig) -> None:
                 if not isinstance(listen, Path):
                     port = Port("metrics.listen", listen, is_dual=True)
                     api.status.watch(port)
-                tasks.create_task(metrics.serve(listen, port, replica, api, config.control))
+                tasks.create_task(
+                    metrics.serve(listen, port, replica, api, config.control, reports_fd)
+                )
             # The ports are bound, and no task has run yet.
             capabilities.drop(_directories(config))
             await replica.has_state.wait()

@@ -10,8 +10,14 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from wgmap import __version__
 from wgmap.clock import now
 from wgmap.config import Listen
-from wgmap.daemon.metrics.families import MetricSpec, from_counters, gauge, histogram
-from wgmap.daemon.metrics.histogram import Buckets
+from wgmap.daemon.metrics.families import (
+    MetricSpec,
+    from_counters,
+    gauge,
+    histogram,
+    process_families,
+)
+from wgmap.daemon.metrics.histogram import BUCKETS_S, FINE_S, LATENCY_BUCKETS_S, Buckets
 from wgmap.daemon.metrics.listener import Health, MetricsServer
 from wgmap.identifiers import DEFAULT_TENANT
 from wgmap_cluster.admin.api.root import AdminApi
@@ -20,6 +26,7 @@ from wgmap_cluster.admin.gateway_health import GatewayHealth
 from wgmap_cluster.admin.ports import Port
 from wgmap_cluster.admin.replica import ReplicaClient
 from wgmap_cluster.config import ControlSection
+from wgmap_cluster.runtime import resource_reports
 from wgmap_cluster.state.state import State
 from wgmap_cluster.stream.messages import sum_counters
 
@@ -123,12 +130,16 @@ RESPONDER = (
     MetricSpec("table.mappings", "Mappings in the tables.", is_gauge=True),
     MetricSpec("table.peers", "Peers in the tables.", is_gauge=True),
 )
-HISTOGRAMS = {  # of the responder
-    "lookup": "Time from reading a Map-Request to answering it.",
+HISTOGRAMS = {  # of the responder, with their bounds
+    "lookup": ("Time from reading a Map-Request to answering it.", FINE_S),
     "peer_notification": (
-        "Time from the answer to a lookup until its destination acknowledges the notification."
+        "Time from the answer to a lookup until its destination acknowledges the notification.",
+        LATENCY_BUCKETS_S,
     ),
-    "registration": "Time from reading a changed Map-Register to acknowledging its commit.",
+    "registration": (
+        "Time from reading a changed Map-Register to acknowledging its commit.",
+        BUCKETS_S,
+    ),
 }
 ADMIN = (MetricSpec("wrong_tokens", "Requests with an unknown, revoked or expired token."),)
 RELAY = (
@@ -205,23 +216,29 @@ async def serve(
     replica: ReplicaClient,
     api: AdminApi,
     control: ControlSection,
+    reports_fd: int | None,
 ) -> None:
     """Serve metrics and readiness until cancelled; raises ConfigError, ConflictError.
 
-    ``port`` is that of ``listen``, or None for a unix socket.
+    ``port`` is that of ``listen``, or None for a unix socket. ``reports_fd`` is the socket of the
+    supervisor's ``resource_reports``; a supervisor of release 0.3 passes none.
     """
     relays = control.relay and not control.insecure_listen
     relay_limit = control.relay_total << 20 if relays else None  # bytes per second, as nft counts
+    reports = resource_reports.Receiver()
     server = MetricsServer(
         listen,
         lambda: chain(
             families(replica, replica.relay_counters, relay_limit, api.fleet, api.counters),
             gateway_families(api.gateway_health()),
+            process_families(reports.by_process),
         ),
         lambda: ready(replica),
     )
     await server.start(await port.listen() if port else None)
     try:
+        if reports_fd is not None:
+            await reports.run(reports_fd)
         await asyncio.Event().wait()
     finally:
         await server.stop()
@@ -305,8 +322,10 @@ def families(
         "Responders that are up to date.",
         last_status.responding if last_status else 0,
     )
-    for name, text in HISTOGRAMS.items():
-        yield histogram(f"{PREFIX}_{name}_seconds", text, counters["histograms"].get(name))
+    for name, (text, bounds_s) in HISTOGRAMS.items():
+        yield histogram(
+            f"{PREFIX}_{name}_seconds", text, counters["histograms"].get(name), bounds_s
+        )
     yield from from_counters(f"{PREFIX}_responder", RESPONDER, responders)
     yield from from_counters(f"{PREFIX}_replica", REPLICA, counters["replica"])
     yield from from_counters(f"{PREFIX}_admin", ADMIN, admin)
@@ -395,12 +414,12 @@ def gateway_families(gateways: Mapping[str, GatewayHealth]) -> Iterator[Metric]:
 def raft_families(log: Mapping[str, int], histograms: Mapping[str, Buckets]) -> Iterator[Metric]:
     """Yield the metric families of the embedded log, from its ``stats()`` and histograms."""
     text = "Duration of fsyncs of the Raft log."
-    yield histogram(f"{PREFIX}_raft_fsync_seconds", text, histograms.get("fsync"))
+    yield histogram(f"{PREFIX}_raft_fsync_seconds", text, histograms.get("fsync"), FINE_S)
     yield from from_counters(f"{PREFIX}_raft", RAFT, log)
 
 
 def etcd_families(log: Mapping[str, int], histograms: Mapping[str, Buckets]) -> Iterator[Metric]:
     """Yield the metric families of the log in etcd, from its ``stats()`` and histograms."""
     text = "Duration of transactions in etcd."
-    yield histogram(f"{PREFIX}_etcd_transaction_seconds", text, histograms.get("etcd_txn"))
+    yield histogram(f"{PREFIX}_etcd_transaction_seconds", text, histograms.get("etcd_txn"), FINE_S)
     yield from from_counters(f"{PREFIX}_etcd", ETCD, log)

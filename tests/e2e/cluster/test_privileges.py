@@ -19,7 +19,9 @@ import pytest
 from support.builders import tls
 from support.builders.initiation import initiation
 from support.netns import netbed, paused
+from support.processes.probe import Probe
 from support.processes.supervisor import Server
+from support.signals import kill
 from support.waiting import TIMEOUT_S, eventually, wait_until
 from wgmap.net import tls_link
 from wgmap.wg.keys import PrivateKey
@@ -154,3 +156,40 @@ def test_processes_that_face_unauthenticated_clients_hold_no_capability_and_no_k
     assert not has_a_key(server, "tls")
     assert has_a_key(server, "supervisor"), "the search can succeed"
     assert "not permitted" not in server.output()
+
+
+@pytest.mark.slow
+def test_the_metrics_have_the_cpu_time_and_memory_of_processes_that_proc_hides_from_the_admin(
+    tmp_path: Path,
+) -> None:
+    # This is the unit's ProtectProc=invisible. Without gid, root's group would see all processes.
+    mount = 'mount -t proc -o hidepid=invisible,gid=65534 proc /proc && exec "$@"'
+    sandbox = "unshare", "--mount", "sh", "-c", mount, "sh"
+    probe = Probe(tmp_path / "metrics.sock")
+
+    def exported(name: str) -> dict[str, float]:
+        return {each.labels["process"]: each.value for each in probe.samples() if each.name == name}
+
+    def is_memory_right() -> bool:
+        resident = exported("process_resident_memory_bytes")
+        actual = {}
+        for process, pid in server.pids().items():
+            pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
+            actual[process] = pages * os.sysconf("SC_PAGE_SIZE")
+        return len(actual) == 5 and resident == pytest.approx(actual, rel=0.05)
+
+    with netbed("hp") as bed, bed.namespace("s").entered():
+        control = f'interface = "{bed.name("c")}"\ntls_port = 443\n'
+        sections = f'[metrics]\nlisten = "{probe.path}"\n[mesh]\ninterface = "{bed.name("m")}"\n'
+        with closing(
+            Server(tmp_path, control, sandbox, "wgmap_cluster.replica", sections)
+        ) as server:
+            server.ready()
+            wait_until(is_memory_right, "all five processes are measured")
+            cpu_s = exported("process_cpu_seconds_total")
+            assert cpu_s.keys() == server.pids().keys()
+            assert min(cpu_s.values()) > 0
+            old = server.pids()["admin"]
+            kill(old)
+            wait_until(lambda: server.pids()["admin"] != old and probe.well(), "a new admin")
+            wait_until(is_memory_right, "the new admin process gets the reports")

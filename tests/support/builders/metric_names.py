@@ -5,6 +5,7 @@ from pathlib import Path
 
 from prometheus_client.core import Metric
 
+from wgmap.daemon.metrics.families import process_families
 from wgmap_agent.core.types import Status
 from wgmap_agent.host import metrics as agent
 from wgmap_cluster.admin import metrics as server
@@ -21,7 +22,7 @@ def server_names() -> set[str]:
     """Return the names of a server's metrics, on either engine."""
     replica = ReplicaClient(Path())
     fleet = Fleet(replica.machine)
-    families = server.families(replica, {}, None, fleet, {})
+    families = *server.families(replica, {}, None, fleet, {}), *process_families({})
     return _names([*families, *server.gateway_families({}), *server.etcd_families({}, {})])
 
 

@@ -18,7 +18,8 @@ from prometheus_client.core import (
 )
 from prometheus_client.registry import Collector
 
-from wgmap.daemon.metrics.histogram import Buckets, total
+from wgmap.daemon.metrics.histogram import Buckets, Histogram
+from wgmap.daemon.metrics.resources import Resources
 
 
 class MetricSpec(NamedTuple):
@@ -86,13 +87,28 @@ def gauge(
     return family
 
 
-def histogram(name: str, text: str, buckets: Buckets | None) -> Metric:
-    """Return a histogram. Until its first observation it has only the bucket ``+Inf``."""
-    if buckets is None or not total(buckets):
-        return HistogramMetricFamily(name, text, buckets=[("+Inf", 0)], sum_value=0)
+def histogram(name: str, text: str, buckets: Buckets | None, bounds_s: tuple[float, ...]) -> Metric:
+    """Return a histogram. Until its process reports ``buckets``, it is empty and has ``bounds_s``.
+
+    All buckets exist from the start, because Prometheus' ``rate`` misses the first count of a new
+    series. If only ``+Inf`` had counted it, each quantile would be the highest bound.
+    """
+    buckets = buckets or Histogram(bounds_s).snapshot()
     bounds = [str(float(bound_s)) for bound_s in buckets["bounds_s"]]
     cumulative = list(zip([*bounds, "+Inf"], accumulate(buckets["counts"]), strict=True))
     return HistogramMetricFamily(name, text, buckets=cumulative, sum_value=buckets["sum_s"])
+
+
+def process_families(by_process: Mapping[str, Resources]) -> Iterator[Metric]:
+    """Yield the CPU time and memory of a daemon's processes, under Prometheus' standard names."""
+    text = "CPU time in user and system mode, by `process`."
+    cpu = CounterMetricFamily("process_cpu_seconds", text, labels=["process"])
+    for process, used in by_process.items():
+        cpu.add_metric([process], used.cpu_s)
+    yield cpu
+    resident = {process: used.resident_bytes for process, used in by_process.items()}
+    text = "Resident memory, by `process`."
+    yield gauge("process_resident_memory_bytes", text, resident, "process")
 
 
 def render(families: Iterable[Metric]) -> bytes:

@@ -1,7 +1,10 @@
 """Every counter of the agent is described, and is exported under Prometheus' conventions."""
 
 import re
+import time
 from pathlib import Path
+
+import pytest
 
 import wgmap_agent
 from wgmap.daemon.metrics.families import render
@@ -54,3 +57,18 @@ def test_an_unreachable_peer_is_no_fault_of_this_host() -> None:
     page = render(metrics.page(Status(True, (server,), (), {}, (disk,)))).decode()
     assert "wgmap_agent_problems 1.0" in page
     assert "wgmap_agent_unreachable_peers 0.0" in page
+
+
+def test_the_metrics_page_has_the_cpu_time_and_memory_of_the_agents_process() -> None:
+    def value(name: str) -> float:
+        page = metrics.page(Status(True, (), (), {}))
+        [sample] = (each for family in page for each in family.samples if each.name == name)
+        assert sample.labels == {"process": "agent"}
+        return sample.value
+
+    before_s = time.process_time()
+    cpu_s = value("process_cpu_seconds_total")
+    assert before_s - 0.05 <= cpu_s <= time.process_time()  # /proc counts whole ticks
+    before = value("process_resident_memory_bytes")
+    ballast = b"x" * (64 << 20)
+    assert value("process_resident_memory_bytes") - before == pytest.approx(len(ballast), rel=0.2)

@@ -62,7 +62,7 @@ def test_a_histogram_exports_cumulative_buckets_with_count_and_sum() -> None:
     durations = Histogram((0.1, 1.0))
     for value in (0.05, 0.1, 0.5, 7.0):
         durations.observe(value)
-    family = histogram("wgmap_took_seconds", "It took.", durations.snapshot())
+    family = histogram("wgmap_took_seconds", "It took.", durations.snapshot(), (0.1, 1.0))
     samples = parsed(render([family]))["wgmap_took_seconds"].samples
     buckets = {s.labels["le"]: s.value for s in samples if s.name.endswith("_bucket")}
     assert buckets == {"0.1": 2, "1.0": 3, "+Inf": 4}
@@ -71,10 +71,12 @@ def test_a_histogram_exports_cumulative_buckets_with_count_and_sum() -> None:
     assert values["wgmap_took_seconds_sum"] == pytest.approx(7.65)
 
 
-def test_a_histogram_without_observations_has_a_count_of_zero() -> None:
+def test_a_histogram_without_observations_has_all_its_buckets() -> None:
     for buckets in (None, Histogram(FINE_S).snapshot()):
-        family = histogram("wgmap_sync_seconds", "Sync.", buckets)
-        assert [sample.value for sample in family.samples] == [0, 0, 0]  # +Inf, count, sum
+        family = histogram("wgmap_sync_seconds", "Sync.", buckets, FINE_S)
+        bounds = [float(sample.labels["le"]) for sample in family.samples if sample.labels]
+        assert bounds == [*FINE_S, float("inf")]
+        assert {sample.value for sample in family.samples} == {0}
         assert quantile(buckets, 0.5) is None
 
 
