@@ -1,6 +1,5 @@
 """Each alert reaches a receiver when its fault is caused, and resolves after the fix."""
 
-import json
 import logging
 import re
 from collections.abc import Callable
@@ -12,6 +11,7 @@ import pytest
 from alerts import faults
 from alerts.chain import Chain, post_alert, query
 from alerts.faults import TIMEOUT_S
+from support import dashboard
 from support.lab import Lab, execute, program
 from support.processes.monitoring import RULES
 from support.waiting import wait_until
@@ -165,8 +165,7 @@ def test_each_fault_fires_its_alert_until_the_fault_is_fixed(
 
 def test_every_dashboard_query_has_returned_data(chain: Chain) -> None:
     """Runs after the fault tests above, because some panels have no data without a fault."""
-    panels = json.loads((chain.directory / "wgmap/wgmap.json").read_text())["panels"]
-    queries = [target["expr"] for panel in panels for target in panel.get("targets", [])]
+    queries = dashboard.queries(*dashboard.PANELS)
     assert len(queries) > 30
     assert [
         expression

@@ -1,12 +1,12 @@
 """The alerts about etcd reach a receiver when their faults are caused, and Raft's stay silent."""
 
-import json
 from collections.abc import Iterator
 
 import pytest
 
 from alerts.chain import Chain, query
 from alerts.faults import ETCD_FAULTS, TIMEOUT_S
+from support import dashboard
 from support.lab import Lab, running_lab
 from support.waiting import wait_until
 
@@ -33,8 +33,7 @@ def test_each_etcd_fault_fires_its_alert_until_the_fault_is_fixed(
 
 
 def test_every_dashboard_query_about_etcd_has_returned_data(chain: Chain) -> None:
-    panels = json.loads((chain.directory / "wgmap/wgmap.json").read_text())["panels"]
-    queries = [target["expr"] for panel in panels for target in panel.get("targets", [])]
+    queries = dashboard.queries(*dashboard.PANELS)
     of_etcd = [expression for expression in queries if "_etcd_" in expression]
     assert len(of_etcd) > 5
     assert [text for text in of_etcd if not query(f"max_over_time(({text})[1h:2s]) >= 0")] == []

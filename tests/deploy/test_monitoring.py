@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from support.builders.metric_names import agent_names, server_names
+from support.dashboard import DASHBOARD, metrics_in
 from support.processes.ansible import REPOSITORY, ControlHost, needs_ansible
 from support.processes.monitoring import FILES, RULES, needs_root, play
 from wgmap_agent.core.settings import Settings as AgentSettings
@@ -228,22 +229,10 @@ def test_alerts_dashboard_and_runbooks_use_only_existing_metrics() -> None:
     text = "".join(
         file.read_text() for file in (*FILES.iterdir(), REPOSITORY / "docs/operate/runbooks.md")
     )
-    used = set(re.findall(r"\bwgmap_(?:agent|server)_\w+", text))
+    used = metrics_in(text)
     assert len(used) > 30
-    families = {re.sub(r"_(bucket|sum|count)$", "", name) for name in used}
-    assert families - agent_names() - server_names() == set()
+    assert used - agent_names() - server_names() == set()
 
 
-def test_dashboard_panels_are_complete_and_have_unique_ids_and_positions(
-    written: ControlHost,
-) -> None:
-    dashboard: dict[str, Any] = json.loads((written.directory / "wgmap/wgmap.json").read_text())
-    panels = dashboard["panels"]
-    assert len({panel["id"] for panel in panels}) == len(panels)
-    shown = [panel for panel in panels if panel["type"] != "row"]
-    assert len(shown) > 20
-    assert all(panel["targets"] for panel in shown)
-    places = {(panel["gridPos"]["x"], panel["gridPos"]["y"]) for panel in panels}
-    assert len(places) == len(panels), "no two at one place"
-    legends = {target["legendFormat"] for panel in shown for target in panel["targets"]}
-    assert "{{instance}}" in legends
+def test_the_role_copies_the_dashboard(written: ControlHost) -> None:
+    assert json.loads((written.directory / "wgmap/wgmap.json").read_text()) == DASHBOARD

@@ -10,6 +10,7 @@ import pytest
 
 from rollout.fleet import AGENTS, SPARE, Fleet
 from rollout.site import REPOSITORY
+from support import dashboard
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(1800)]
 UNIT = """[Service]
@@ -69,12 +70,14 @@ def test_no_alert_fires_on_a_healthy_cluster(fleet: Fleet) -> None:
 
 def test_every_dashboard_panel_has_data(fleet: Fleet) -> None:
     text = fleet.on(SPARE, "cat /etc/prometheus/wgmap/wgmap.json")
-    panels = [panel for panel in json.loads(text)["panels"] if panel["type"] != "row"]
-    queries = [(panel["title"], target["expr"]) for panel in panels for target in panel["targets"]]
+    assert json.loads(text) == dashboard.DASHBOARD
+    queries = [
+        (each["title"], query) for each in dashboard.PANELS for query in dashboard.queries(each)
+    ]
     assert len(queries) > 20
     for title, query in queries:
         is_of_etcd = "_etcd_" in query and "_raft_" not in query
-        if is_of_etcd or "shed" in query or query.endswith("> 0"):  # empty in this cluster
+        if is_of_etcd or "certificate" in query:  # A cluster need not have either.
             ask(fleet, "query", query=query)
             continue
         fleet.until(
