@@ -1,6 +1,8 @@
 """What the dashboard's panels would show, by their queries to the Prometheus of a lab."""
 
 from collections.abc import Iterator
+from functools import partial
+from itertools import filterfalse
 from typing import Any
 
 import pytest
@@ -8,7 +10,7 @@ import pytest
 from alerts import faults
 from alerts.chain import query
 from alerts.faults import TIMEOUT_S
-from support.dashboard import BY_TITLE, OPEN_PANELS, Panel, queries
+from support.dashboard import BY_TITLE, OPEN_PANELS, PANELS, Panel, queries
 from support.lab import Lab, running_lab
 from support.waiting import wait_until
 
@@ -46,6 +48,15 @@ def test_in_a_healthy_lab_every_open_panel_has_data_and_the_lists_say_none() -> 
     processes = {row["process"] for row in rows(BY_TITLE["Memory of the servers' processes"])}
     assert processes == {"supervisor", "replica", "responder", "admin"}
     assert len(rows(BY_TITLE["Memory of the agents"])) == 4
+
+
+def test_in_a_healthy_lab_only_the_queries_about_what_it_lacks_are_empty() -> None:
+    def lacks(expression: str) -> bool:
+        is_of_etcd = "_etcd_" in expression and "_raft_" not in expression
+        return is_of_etcd or "certificate" in expression or "follower" in expression
+
+    for expression in filterfalse(lacks, queries(*PANELS)):
+        wait_until(partial(query, f"({expression}) >= 0"), expression, TIMEOUT_S)
 
 
 def test_a_tenant_is_listed_with_its_alert_while_its_hosts_are_offline(lab: Lab) -> None:

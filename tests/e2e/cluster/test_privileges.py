@@ -170,7 +170,7 @@ def test_the_metrics_have_the_cpu_time_and_memory_of_processes_that_proc_hides_f
     def exported(name: str) -> dict[str, float]:
         return {each.labels["process"]: each.value for each in probe.samples() if each.name == name}
 
-    def is_memory_right() -> bool:
+    def is_memory_right(server: Server) -> bool:
         resident = exported("process_resident_memory_bytes")
         actual = {}
         for process, pid in server.pids().items():
@@ -185,11 +185,11 @@ def test_the_metrics_have_the_cpu_time_and_memory_of_processes_that_proc_hides_f
             Server(tmp_path, control, sandbox, "wgmap_cluster.replica", sections)
         ) as server:
             server.ready()
-            wait_until(is_memory_right, "all five processes are measured")
+            wait_until(lambda: is_memory_right(server), "all five processes are measured")
             cpu_s = exported("process_cpu_seconds_total")
             assert cpu_s.keys() == server.pids().keys()
             assert min(cpu_s.values()) > 0
             old = server.pids()["admin"]
             kill(old)
             wait_until(lambda: server.pids()["admin"] != old and probe.well(), "a new admin")
-            wait_until(is_memory_right, "the new admin process gets the reports")
+            wait_until(lambda: is_memory_right(server), "the new admin process gets the reports")
