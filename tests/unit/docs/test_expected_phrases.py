@@ -29,6 +29,7 @@ PRODUCT = ("agent", "chaos", "cluster", "common", "deploy", "scripts")
 REAL = ("alerts", "deploy", "e2e", "image", "integration", "packaged", "release", "rollout")
 # Phrases that other programs print, or that the product joins from very short parts.
 UNLISTED = (
+    "half or more of its hosts are offline",  # a label that the dashboard's query makes
     *map(os.strerror, errno.errorcode),
     "Overall exposure level for",  # systemd-analyze
     "No appropriate name servers",  # resolvectl
