@@ -17,13 +17,17 @@ from wgmap_agent.gateway.core import MAX_DEVICES
 from wgmap_cluster.config import ETCD_PORT, ControlSection, MeshSection
 from wgmap_cluster.runtime.rate_limit import TENANT_SHARE
 from wgmap_cluster.setup.api_setup import PORT as API_PORT
+from wgmap_cluster.state.capacity import (
+    MAX_TENANTS,
+    MAX_TOKENS,
+    VERSION_1_TENANTS,
+    VERSION_1_TOKENS,
+)
 from wgmap_cluster.state.commands import MAX_SERVERS
 from wgmap_cluster.state.events import MAX_EVENTS
 from wgmap_cluster.state.invitations import MAX_KEYS
 from wgmap_cluster.state.prefixes import MAX_PREFIXES
 from wgmap_cluster.state.quota import TENANT_BYTES, TENANT_PEERS
-from wgmap_cluster.state.tenants import MAX_TENANTS
-from wgmap_cluster.state.tokens import MAX_TOKENS
 from wgmap_cluster.tls.connections import MAX_ADMITTED
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -583,10 +587,18 @@ def _limits() -> str:
     control = ControlSection()
     rows = (
         ("map servers", f"{MAX_SERVERS}", "fixed"),
-        ("tenants", f"{MAX_TENANTS:,}", "fixed"),
+        (
+            "tenants",
+            f"{MAX_TENANTS:,}",
+            f"fixed; {VERSION_1_TENANTS:,} while a server has release 0.3",
+        ),
         ("peers of a tenant", f"{TENANT_PEERS:,}", "`--max-peers`; `default` has no limit"),
         ("memory for a tenant's data", f"{TENANT_BYTES // 10**6} MB", "`--max-bytes`; likewise"),
-        ("tokens", f"{MAX_TOKENS:,}", "fixed"),
+        (
+            "tokens",
+            f"{MAX_TOKENS:,}",
+            f"fixed; {VERSION_1_TOKENS:,} while a server has release 0.3",
+        ),
         ("tunnels of all invitations", f"{MAX_KEYS:,}", "fixed; `wgmap status` warns before"),
         ("hosts and invitations, with wireguard-go on a server", f"{MAX_PEERS:,}", "likewise"),
         ("events that the cluster's feed replays", f"{MAX_EVENTS:,}", "fixed"),

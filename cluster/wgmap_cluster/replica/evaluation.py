@@ -15,7 +15,7 @@ import msgspec
 
 from wgmap.daemon.log import Logger
 from wgmap_cluster.log.interface import MAX_ENTRY_BYTES
-from wgmap_cluster.state import commands, entries, events
+from wgmap_cluster.state import capacity, commands, entries, events
 from wgmap_cluster.state.commands import Done, Reason, Refused, RefusedError
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import unpack
@@ -108,7 +108,8 @@ def _decide(
     rows = transaction.rows[first:]
     version = commands.version_of_rows(rows)
     if names := outdated(max(version, command_version)):
-        raise RefusedError(Reason.NEEDS_UPGRADE, f"upgrade {', '.join(names)}")
+        advice = f"; {capacity.UPGRADE_ADVICE}" if transaction.state.cluster.is_extended else ""
+        raise RefusedError(Reason.NEEDS_UPGRADE, f"upgrade {', '.join(names)}{advice}")
     packed_rows = msgspec.msgpack.encode(rows)
     if len(packed_rows) > MAX_RESULT_BYTES:
         smaller = command.halved()

@@ -10,7 +10,8 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from wgmap_cluster.state import commands, groups, peers
+from wgmap.identifiers import DEFAULT_TENANT
+from wgmap_cluster.state import capacity, commands, groups, peers
 from wgmap_cluster.state.audit import record
 from wgmap_cluster.state.commands import Applied, Reason, RefusedError, check
 from wgmap_cluster.state.prefixes import text
@@ -53,6 +54,7 @@ RESTORED_FIELDS = (
     "last_revocation",
     "last_audit",
     "version_floor",
+    "is_extended",
 )
 
 
@@ -109,6 +111,9 @@ def rows(state: State, command: commands.RestoreRows) -> Applied:
             cluster = replace(cluster, **{name: getattr(row, name) for name in RESTORED_FIELDS})
         else:
             changed.append(row)
+    tenants = sum(isinstance(row, Tenant) and row.number != DEFAULT_TENANT for row in changed)
+    tokens = sum(isinstance(row, Token) and row.name not in state.tokens for row in changed)
+    cluster = capacity.admit(state, cluster, tenants=tenants, tokens=tokens)
     return Applied((*changed, cluster), command.number)
 
 

@@ -1,14 +1,12 @@
 """Rules for the tokens of the admin API. ``admin.tokens`` makes and checks their secrets."""
 
-from wgmap_cluster.state import commands
+from wgmap_cluster.state import capacity, commands
 from wgmap_cluster.state.audit import record
 from wgmap_cluster.state.commands import Applied, Reason, RefusedError
 from wgmap_cluster.state.placements import require_gateway
 from wgmap_cluster.state.rows import Token, tombstone
 from wgmap_cluster.state.state import State
 from wgmap_cluster.state.tenants import require_tenant
-
-MAX_TOKENS = 16_384
 
 
 def has_lost_tenant(state: State, person: commands.PersonId) -> bool:
@@ -33,8 +31,7 @@ def create_token(state: State, command: commands.CreateToken) -> Applied:
     if token.name in state.tokens:
         advice = f"if its secret is lost, first run wgmap token revoke {token.name}"
         raise RefusedError(Reason.NAME_TAKEN, f"token {token.name} exists; {advice}")
-    if len(state.tokens) >= MAX_TOKENS:
-        raise RefusedError(Reason.LIMIT, f"more than {MAX_TOKENS} tokens; revoke the expired ones")
+    cluster = capacity.admit(state, state.cluster, tokens=1)
     if token.tenant is not None:
         require_tenant(state, token.tenant)
     detail = f"role {token.role.name.lower()}"
@@ -42,7 +39,7 @@ def create_token(state: State, command: commands.CreateToken) -> Applied:
         _check_seat(state, token)
         detail += f" of {token.gateway}, seat {token.seat}"
     entry = "create token", token.name, detail, token.tenant
-    return Applied((token, *record(state, command.origin, entry)))
+    return Applied((token, *record(state, command.origin, entry, cluster=cluster)))
 
 
 def _check_seat(state: State, token: Token) -> None:

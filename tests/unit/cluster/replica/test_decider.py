@@ -8,6 +8,7 @@ import msgspec
 import pytest
 
 from support.builders.deciders import RunningDeciders
+from support.builders.formats import move_to_next_version
 from support.builders.state_machine import ORIGIN, bootstrap, enrol, load_snapshot
 from support.fakes.log import MemoryLog
 from support.waiting import TIMEOUT_S, eventually
@@ -259,12 +260,11 @@ def test_on_etcd_forwarding_to_a_race_winner_stops_after_a_timeout_or_without_re
 async def test_a_format_version_already_in_the_log_needs_no_confirmation_from_other_servers(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(commands, "VERSION", 2)
-    monkeypatch.setattr(rows.Audit, "SINCE", 2, raising=False)
+    move_to_next_version(monkeypatch, rows.Audit)
     refused = await cluster.submit("ms1", NOTE)
     assert refused.result == Refused(Reason.NEEDS_UPGRADE, "upgrade ms2, ms3")
     cluster.servers["ms1"].decide_now(encode(NOTE))
     assert (await cluster.submit("ms1", NOTE)).result == Done(1)
     restarted = Machine()
     load_snapshot(restarted, cluster.servers["ms1"].machine.snapshot())
-    assert restarted.version == 2
+    assert restarted.version == commands.VERSION

@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from support.builders.formats import move_to_next_version
 from support.builders.state_machine import (
     ORIGIN,
     bootstrap,
@@ -184,8 +185,7 @@ async def test_a_command_that_another_server_does_not_read_yet_is_not_proposed(
     bench: Bench, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The command would stop that server. The agent gets no answer and retries."""
-    monkeypatch.setattr(commands, "VERSION", 2)
-    monkeypatch.setattr(Register, "SINCE", 2)
+    move_to_next_version(monkeypatch, Register)
     bench.log.servers["ms2"] = Member("ms2", "[fd00::2]:4343")  # it never sent its note
     assert not (await client.propose(register(1, 1, PREFIX))).applied
     assert bench.counted()["registration.needs_upgrade"] == 1

@@ -10,6 +10,7 @@ import pytest
 
 from bench.support.fake_replica import fill, listening
 from support.builders.admin_cluster import config
+from support.builders.formats import move_to_next_version
 from support.builders.state_machine import (
     CLUSTER_ID,
     ORIGIN,
@@ -210,8 +211,7 @@ async def test_housekeeping_proposes_nothing_that_another_server_does_not_read_y
     whole: Whole, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "TICK_S", 0.02)
-    monkeypatch.setattr(commands, "VERSION", 2)
-    monkeypatch.setattr(commands.Expire, "SINCE", 2)
+    move_to_next_version(monkeypatch, commands.Expire)
     whole.before(bootstrap(1))
     whole.log.servers["ms2"] = Member("ms2", "[fd00::2]:4343")  # it never sent its note
     async with whole.running():

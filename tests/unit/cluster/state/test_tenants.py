@@ -16,7 +16,7 @@ from support.builders.state_machine import (
     set_tenant,
 )
 from wgmap.identifiers import DEFAULT_TENANT, TenantId
-from wgmap_cluster.state import tenants, tokens
+from wgmap_cluster.state import capacity
 from wgmap_cluster.state.commands import (
     CreateToken,
     DeletePeer,
@@ -117,8 +117,8 @@ def test_an_overlay_that_would_exclude_a_peer_or_the_pool_is_refused(driver: Dri
 
 
 def test_tenants_and_tokens_are_limited(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tenants, "MAX_TENANTS", 1)
-    monkeypatch.setattr(tokens, "MAX_TOKENS", 1)
+    monkeypatch.setattr(capacity, "MAX_TENANTS", 1)
+    monkeypatch.setattr(capacity, "MAX_TOKENS", 1)
     assert driver.refused(add("other")) is Reason.LIMIT
     driver.done(set_tenant(ACME, name="renamed"))
     driver.done(CreateToken(TOKEN, ORIGIN))

@@ -6,6 +6,7 @@ from typing import cast
 
 import pytest
 
+from support.builders.formats import move_to_next_version
 from support.builders.state_machine import ORIGIN, Driver, bootstrap, commit, load_snapshot
 from support.fakes.cluster_log import ClusterLog
 from wgmap.identifiers import DEFAULT_TENANT, PackedPrefix, PeerNumber, TenantId
@@ -77,17 +78,15 @@ def test_a_newer_command_type_is_encoded_with_its_format_version(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     assert encode(commands.Expire(1.0))[0] == 1
-    monkeypatch.setattr(commands, "VERSION", 2)
-    monkeypatch.setattr(commands.Expire, "SINCE", 2)
-    assert encode(commands.Expire(1.0))[0] == 2
+    move_to_next_version(monkeypatch, commands.Expire)
+    assert encode(commands.Expire(1.0))[0] == commands.VERSION
 
 
 @contextmanager
 def later_release(struct: type, field: str) -> Iterator[None]:
     """Act as the next version, in which an existing field with a default counts as new."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(commands, "VERSION", commands.VERSION + 1)
-        patch.setattr(struct, "ADDED", {field: commands.VERSION}, raising=False)
+        move_to_next_version(patch, struct, field)
         yield
 
 

@@ -1,0 +1,41 @@
+"""The limits on a cluster's tenants and API tokens.
+
+Release 0.3 has lower limits, and is not made for more. So the command that first exceeds one of
+them also sets ``Cluster.is_extended``, a field of format version 2. That command is refused while
+a server reads only version 1. Afterwards every snapshot and backup has version 2, so such a server
+stops with an error when it returns. The field is never reset.
+"""
+
+from msgspec.structs import replace
+
+from wgmap_cluster.state.commands import Reason, RefusedError
+from wgmap_cluster.state.rows import Cluster
+from wgmap_cluster.state.state import State
+
+MAX_TENANTS = 200_000  # without the default tenant
+MAX_TOKENS = 200_000
+VERSION_1_TENANTS = 4096
+VERSION_1_TOKENS = 16_384
+UPGRADE_ADVICE = (
+    f"for more than {VERSION_1_TENANTS:,} tenants or {VERSION_1_TOKENS:,} tokens,"
+    " every server must be running, with release 0.4 or later"
+)
+
+
+def admit(state: State, cluster: Cluster, *, tenants: int = 0, tokens: int = 0) -> Cluster:
+    """Return the cluster's row for a command that adds so many tenants and tokens.
+
+    ``cluster`` is the row that the command would write otherwise. Raises RefusedError at a limit.
+    """
+    all_tenants = state.tenant_count + tenants
+    all_tokens = len(state.tokens) + tokens
+    if tenants and all_tenants > MAX_TENANTS:
+        advice = "delete those that are unused, or start a second cluster"
+        raise RefusedError(Reason.LIMIT, f"more than {MAX_TENANTS:,} tenants; {advice}")
+    if tokens and all_tokens > MAX_TOKENS:
+        raise RefusedError(
+            Reason.LIMIT, f"more than {MAX_TOKENS:,} tokens; revoke the expired ones"
+        )
+    if all_tenants > VERSION_1_TENANTS or all_tokens > VERSION_1_TOKENS:
+        return replace(cluster, is_extended=True)
+    return cluster
