@@ -36,6 +36,7 @@ NAMES = (
     "growth",
     "fleet_pages",
     "engines",
+    "large_cluster",
     "validation",
 )
 ALL = "all"
