@@ -24,7 +24,9 @@ from wgmap_agent.gateway.client import POLL_INTERVAL_S
 
 SMALL_RUN = 1_000  # agents
 LARGE_RUN = 20_000
-PROCESSES = ("supervisor", "replica", "responder", "admin", "wireguard-go")
+SERVER_PROCESSES = ("supervisor", "replica", "responder", "admin")
+PROCESSES = (*SERVER_PROCESSES, "wireguard-go")
+TENANTS_IN_LARGE_RUN = 100_000  # in ``large_cluster``
 TENANTS_MEASURED = 30  # in the case ``tenants`` of ``devices``
 
 # The assumed behaviour of an average agent. It makes 20 first contacts an hour, and renews 20
@@ -93,6 +95,30 @@ def estimate(agents: int, servers: int) -> Needs:
         outgoing_mbit_per_s=extrapolate("outgoing traffic"),
         return_s=return_s(agents, median(scale[f"sizing/queue/{LARGE_RUN:,} agents", "rate"])),
     )
+
+
+def peak_memory_gb(engine: str, process: str) -> float:
+    """Return the most memory that a server's process has used in any step of ``large_cluster``."""
+    prefix = f"{engine}/{TENANTS_IN_LARGE_RUN:,} tenants/"
+    peaks_mb = (
+        max(values)
+        for (case, metric), values in _published("large_cluster").items()
+        if case.startswith(prefix) and metric == f"{process} peak memory"
+    )
+    return max(peaks_mb) / 1000
+
+
+def memory_for_tenants(tenants: int) -> tuple[float, int]:
+    """Return the gigabytes that a server uses for tenants with two hosts each, and those to buy.
+
+    The use is in proportion to the peak in ``large_cluster``, whose hosts have no tunnels.
+    """
+    measured_gb = max(
+        sum(peak_memory_gb(engine, process) for process in SERVER_PROCESSES)
+        for engine in ("embedded", "etcd")
+    )
+    in_use_gb = measured_gb * tenants / TENANTS_IN_LARGE_RUN
+    return in_use_gb, _round_up(HEADROOM * in_use_gb, MIN_MEMORY_GB)
 
 
 def core_limits(servers: int) -> dict[str, int]:

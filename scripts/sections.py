@@ -19,6 +19,7 @@ from wgmap_cluster.runtime.rate_limit import TENANT_SHARE
 from wgmap_cluster.setup.api_setup import PORT as API_PORT
 from wgmap_cluster.state.capacity import (
     MAX_TENANTS,
+    MAX_TENANTS_ON_ETCD,
     MAX_TOKENS,
     VERSION_1_TENANTS,
     VERSION_1_TOKENS,
@@ -316,6 +317,51 @@ def _engines() -> str:
     return results.table(("measure", "on etcd", "compared with", "ratio"), rows)
 
 
+def _large_cluster() -> str:
+    results = _Results("large_cluster")
+    size = f"{sizing.TENANTS_IN_LARGE_RUN:,} tenants"
+    figures = (
+        ("restore a backup into a new cluster", "restore", "time", "s"),
+        (
+            "restart the only server, until it answers lookups",
+            "restart",
+            "time to the first answer",
+            "s",
+        ),
+        ("the same, until it also answers operators", "restart", "time", "s"),
+        ("write a snapshot", "snapshot", "time", "s"),
+        ("its size", "snapshot", "size", "MB"),
+        ("the slowest lookup meanwhile", "snapshot", "slowest lookup", "ms"),
+        ("leases lost meanwhile", "snapshot", "lost leases", ""),
+        ("a second server joins", "join", "time", "s"),
+        ("delete a tenant", "deletion of a tenant", "time", "s"),
+        ("take a backup", "backup", "time", "s"),
+        ("its size", "backup", "size", "MB"),
+    )
+    rows = []
+    for title, step, metric, unit in figures:
+        values = (results.median(f"{engine}/{size}/{step}", metric) for engine in results.groups)
+        rows.append((title, *(f"{value:,.0f} {unit}".strip() for value in values)))
+    for role in sizing.SERVER_PROCESSES:
+        peaks_gb = (sizing.peak_memory_gb(engine, role) for engine in results.groups)
+        rows.append((f"peak memory of the {role}", *(f"{peak:.2f} GB" for peak in peaks_gb)))
+    database_mb = results.median(f"etcd/{size}/backup", "etcd's database")
+    cells = (f"{database_mb:,.0f} MB" if engine == "etcd" else "" for engine in results.groups)
+    rows.append(("etcd's database at the end", *cells))
+    return results.table((f"with {size}", *results.groups), rows)
+
+
+def _tenant_sizing() -> str:
+    rows = []
+    for tenants in (20_000, sizing.TENANTS_IN_LARGE_RUN, MAX_TENANTS):
+        in_use_gb, to_buy_gb = sizing.memory_for_tenants(tenants)
+        engines = "both" if tenants <= MAX_TENANTS_ON_ETCD else "only the embedded log"
+        basis = "measured" if tenants == sizing.TENANTS_IN_LARGE_RUN else "**computed**"
+        rows.append((f"{tenants:,}", f"{in_use_gb:.1f} GB", f"{to_buy_gb} GB", engines, basis))
+    head = ("tenants with two hosts each", "peak memory for the data", "to buy", "engines", "basis")
+    return table(head, rows)
+
+
 def _devices() -> str:
     results = _Results("devices")
     rows = []
@@ -592,6 +638,7 @@ def _limits() -> str:
             f"{MAX_TENANTS:,}",
             f"fixed; {VERSION_1_TENANTS:,} while a server has release 0.3",
         ),
+        ("tenants on etcd", f"{MAX_TENANTS_ON_ETCD:,}", "fixed, for etcd's default quota"),
         ("peers of a tenant", f"{TENANT_PEERS:,}", "`--max-peers`; `default` has no limit"),
         ("memory for a tenant's data", f"{TENANT_BYTES // 10**6} MB", "`--max-bytes`; likewise"),
         (
@@ -658,6 +705,7 @@ SECTIONS: dict[str, Callable[[], str]] = {
     "fleet-pages": _fleet_pages,
     "validation": _validation,
     "engines": _engines,
+    "large-cluster": _large_cluster,
     "policy": _policy,
     "policy-packets": _policy_packets,
     "policy-change": _policy_change,
@@ -668,6 +716,7 @@ SECTIONS: dict[str, Callable[[], str]] = {
     "headline": _headline,
     "paper": _paper,
     "sizing": _sizing,
+    "tenant-sizing": _tenant_sizing,
     "first-limit": _first_limit,
     "idle-tenants": _idle_tenants,
     "pair-size": _pair_size,

@@ -57,7 +57,6 @@ from wgmap_chaos.workloads.tunnel import Tunnel
 from wgmap_cluster.admin import backup
 from wgmap_cluster.log.etcd.log import SNAPSHOT_BYTES, SNAPSHOT_DIVISOR
 from wgmap_cluster.log.raft.directory import SNAPSHOT_NAME
-from wgmap_cluster.runtime.state_dir import LATEST_BACKUP
 from wgmap_cluster.state import commands
 from wgmap_cluster.state.rows import POLICY_CHUNK_BYTES, Cluster, Peer, PolicyPiece, Row, pack
 from wgmap_cluster.stream.messages import SOCKET_NAME, Attach, Call, Returned, connect
@@ -177,8 +176,6 @@ class Life:
 
     def snapshot(self) -> Iterator[Figure]:
         """Fill the log until a snapshot is due, and look up a host until it is written."""
-        latest_backup = self._lab.paths.state(FIRST) / LATEST_BACKUP
-        self._wait(latest_backup.exists, "the daily backup is written")
         lost_before = self._count_in_journal(FIRST, "lease expired")
         written = self._log_counters().get("snapshots_written", 0)
 
@@ -209,12 +206,14 @@ class Life:
         lab = self._lab
         server = lab.server(SECOND)
         shutil.rmtree(server.state_dir)
+        lost = self._count_in_journal(FIRST, "lease expired")
         began = now()
         invited = self._client(FIRST).change("POST", founding.INVITE_PATH, {"name": SECOND})
         founding.join(server.netns, server.config, invited["invitation"])
         self._start(SECOND)
         self._wait(partial(self._is_serving, SECOND), "the new server serves")
         self._wait_for_lookup(SECOND)
+        yield Figure("lost leases", self._count_in_journal(FIRST, "lease expired") - lost, "leases")
         yield Figure("time", now() - began, "s")
         self._check_counts(SECOND)
 
@@ -286,7 +285,9 @@ class Life:
         try:
             while not is_enough():
                 for number in range(FILLER_BATCH):
-                    piece = PolicyPiece(DEFAULT_TENANT, os.urandom(32), 0, bytes(POLICY_CHUNK_BYTES))
+                    piece = PolicyPiece(
+                        DEFAULT_TENANT, os.urandom(32), 0, bytes(POLICY_CHUNK_BYTES)
+                    )
                     command = commands.encode(commands.PutPolicyPiece(piece, rows.ORIGIN))
                     await link.drain()
                     link.send(Call(number, "submit", (command, STEP_TIMEOUT_S)))
@@ -306,11 +307,16 @@ class Life:
                 return bool(condition())
             return False
 
-        Deadline(STEP_TIMEOUT_S).wait(holds, lambda: f"{event}\n{self._journal_tail(FIRST)}", POLL_S)
+        Deadline(STEP_TIMEOUT_S).wait(
+            holds, lambda: f"{event}\n{self._journal_tail(FIRST)}", POLL_S
+        )
 
     def _is_serving(self, name: str) -> bool:
         members = self._client(name).get("/v1/servers")["servers"]
-        servers = self._client(name).get("/v1/status")["servers"]
+        status = self._client(name).get("/v1/status")
+        if status["cluster_id"] is None:  # The admin process has no copy of the state yet.
+            return False
+        servers = status["servers"]
         votes = any(row["name"] == name and row["member"] for row in members)
         return votes and any(row["name"] == name and row["authoritative"] for row in servers)
 

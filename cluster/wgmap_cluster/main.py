@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 UNIT = "wgmap-server.service"
 JOURNAL = "journalctl -u wgmap-server"
-START_TIMEOUT_S = 120.0  # A new server must receive the whole log in this time.
+START_TIMEOUT_S = 120.0  # until a new server answers, or makes progress in loading the state
 API_TIMEOUT_S = 30.0  # A running server notices a new certificate within a few seconds.
 POLL_INTERVAL_S = 0.1
 
@@ -239,12 +239,14 @@ def _finish(path: Path, config: "ServerConfig", outcome: str, *, start: bool) ->
 
 def _wait_until_serving(config: "ServerConfig", outcome: str) -> None:
     """Wait until the server votes and is authoritative. Raises UnavailableError."""
-    deadline = now() + START_TIMEOUT_S
+    from wgmap_cluster.runtime.state_dir import LoadingDeadline  # noqa: PLC0415  # slow to import
+
+    deadline = LoadingDeadline(config.server.state_dir, START_TIMEOUT_S)
     with Progress("wgmap-server") as progress:
         client = Client(config.server.admin_socket, progress)
         progress.say("waiting until the server has all data")
         while obstacle := _find_obstacle(client, config):
-            if now() > deadline:
+            if deadline.has_passed():
                 raise UnavailableError(f"{config.server.name} has {outcome}, but {obstacle}")
             time.sleep(POLL_INTERVAL_S)
 
@@ -254,11 +256,15 @@ def _find_obstacle(client: Client, config: "ServerConfig") -> str | None:
     name = config.server.name
     try:
         members = client.get("/v1/servers")["servers"]
-        servers = client.get("/v1/status")["servers"]
+        status = client.get("/v1/status")
     except UnavailableError as error:
         return f"its service has not come up ({error}); see {JOURNAL}"
+    servers = status["servers"]
+    # The replica of a large cluster has its lease long before the other processes have their copies.
+    has_copy = status["cluster_id"] is not None
     has_vote = any(row["name"] == name and row["member"] for row in members)
-    if has_vote and any(row["name"] == name and row["authoritative"] for row in servers):
+    has_lease = any(row["name"] == name and row["authoritative"] for row in servers)
+    if has_vote and has_lease and has_copy:
         return None
     advice = f"see wgmap status and {JOURNAL}"
     if config.etcd is None and any(row["state"] == "unreachable" for row in servers):

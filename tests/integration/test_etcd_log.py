@@ -278,6 +278,39 @@ async def test_only_one_of_two_concurrent_snapshots_succeeds_and_no_stale_chunks
     assert two.machines["ms2"].commands == two.machines["ms1"].commands
 
 
+async def test_a_long_log_is_read_in_parts_and_a_timeout_repeats_only_one_part(
+    two: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await two.stop("ms2")
+    await two.commit("ms1", b"x" * 1000)
+    assert await two.logs["ms1"].take_snapshot()
+    await two.commit("ms1", *(b"%d" % number for number in range(40)))
+    monkeypatch.setattr(keys, "SNAPSHOT_BYTES_PER_RANGE", 200)
+    transact = Connection.transact
+    part_sizes: list[int] = []
+    timed_out = set[bytes]()
+
+    async def time_out_once(
+        connection: Connection, request: rpc.TxnRequest, timeout_s: float
+    ) -> rpc.TxnResponse:
+        read = request.success[0].request_range
+        if read.min_mod_revision and len(timed_out) < 2 and read.key not in timed_out:
+            timed_out.add(read.key)
+            raise EtcdError(connection.endpoint, Status.DEADLINE_EXCEEDED, "too slow")
+        response = await transact(connection, request, timeout_s)
+        if read.min_mod_revision:
+            part_sizes.append(len(keys.pairs_of(response)))
+        return response
+
+    monkeypatch.setattr(Connection, "transact", time_out_once)
+    await two.start("ms2")
+    await two.settled()
+
+    assert two.machines["ms2"].commands == two.machines["ms1"].commands
+    assert two.logs["ms2"].stats()["etcd_listings"] == 1
+    assert max(part_sizes) < sum(part_sizes) == 40
+
+
 async def test_the_leader_takes_a_snapshot_when_the_log_has_grown(two: Cluster) -> None:
     two.logs["ms1"]._snapshot_bytes = 1000
     await two.commit("ms2", b"x" * 1000)

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from wgmap_cluster.admin.backup import Head
     from wgmap_cluster.cli.backup_file import Opened
 
+MAX_NAMED_TOKENS = 256  # in the warning after a restore
 NO_KEYS_NOTICE = (
     "the servers' private keys are NOT in this backup: after a restore, agents must search for the"
     " new servers (--encrypt-to KEY includes the keys, and encrypts the backup)"
@@ -170,10 +171,12 @@ def _differences(view: "RestoredView", head: "Head") -> list[str]:
         "repeat every suspension, revocation and deletion of a peer or a tenant that is missing:"
         " until then they have their former rights",
     ]
-    if view["valid_tokens"]:
+    if tokens := view["valid_tokens"]:
+        unnamed = len(tokens) - MAX_NAMED_TOKENS
+        rest = f" and {unnamed:,} more (wgmap token list)" if unnamed > 0 else ""
         warnings.append(
             "tokens that are valid, even if you have revoked them since (wgmap token revoke):"
-            f" {', '.join(view['valid_tokens'])}"
+            f" {', '.join(tokens[:MAX_NAMED_TOKENS])}{rest}"
         )
     warnings.append(
         "open invitations are not restored: hosts that have not joined yet need new ones"

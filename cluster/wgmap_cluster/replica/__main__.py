@@ -8,7 +8,7 @@ import argparse
 import asyncio
 import contextlib
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 
@@ -47,6 +47,14 @@ ENDPOINTS_FILE = "control-endpoints"
 EXPECTED_ERRORS = (LogError, SnapshotError, WgmapError)
 
 
+class WatchedMachine(Machine):
+    """A state machine that reports its progress to the supervisor while it loads a snapshot."""
+
+    def load(self, chunks: Iterator[bytes]) -> Callable[[], None]:
+        """Like ``Machine.load``."""
+        return super().load(watchdog.report_loading(chunks))
+
+
 def main() -> int:
     """Run a replica until SIGTERM or SIGINT."""
     parser = argparse.ArgumentParser(prog="wgmap-replica", description=__doc__)
@@ -77,7 +85,7 @@ async def _run(config: ServerConfig, errors: list[Exception]) -> None:
         errors.append(error)
         task.cancel()
 
-    machine = Machine()
+    machine = WatchedMachine()
     directory = config.server.state_dir
     with on_shutdown_signal(task.cancel):
         saved, own = membership_file.load(config)

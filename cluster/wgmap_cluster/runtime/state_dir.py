@@ -7,11 +7,12 @@ import fcntl
 import os
 import shutil
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple
 
+from wgmap.clock import now
 from wgmap.daemon.log import Logger
 from wgmap.errors import ConfigError, ConflictError
 from wgmap.files import replace_file, sync_directory
@@ -20,6 +21,7 @@ from wgmap.wg.keys import PrivateKey, PublicKey
 
 CONTROL_KEY = "control.key"
 MESH_KEY = "mesh.key"
+LOADING = "loading"  # an empty file, touched while the server loads a large state
 LATEST_BACKUP = "backups/latest"  # a link to the newest daily backup
 NO_BACKUP = 0  # in place of its time
 _ASIDE = "before-restore-"
@@ -179,3 +181,31 @@ def load_key(directory: Path, name: str) -> PrivateKey:
     if not path.exists():
         raise ConfigError(f"{path}: no key; put it back from a backup, or replace this server")
     return keyfile.load(path)
+
+
+def note_loading(directory: Path) -> None:
+    """Record that the server has just made progress in loading its state. Errors are ignored."""
+    with suppress(OSError):
+        (directory / LOADING).touch()
+
+
+class LoadingDeadline:
+    """The deadline of a wait for a server, which begins anew at each ``note_loading``."""
+
+    def __init__(self, directory: Path, timeout_s: float) -> None:
+        self._path = directory / LOADING
+        self._timeout_s = timeout_s
+        self._last_note = self._read_note()
+        self._end = now() + timeout_s
+
+    def has_passed(self) -> bool:
+        """Return whether the server has made no progress for the whole timeout."""
+        if (note := self._read_note()) != self._last_note:
+            self._last_note = note
+            self._end = now() + self._timeout_s
+        return now() > self._end
+
+    def _read_note(self) -> int | None:
+        with suppress(OSError):
+            return self._path.stat().st_mtime_ns
+        return None

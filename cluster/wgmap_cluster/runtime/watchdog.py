@@ -19,20 +19,24 @@ import importlib
 import os
 import signal
 import sys
+from collections.abc import Iterable, Iterator
 from types import ModuleType
-from typing import NoReturn
+from typing import NoReturn, TypeVar
 
+from wgmap.clock import now
 from wgmap.daemon import collector
 
 PIPE_VARIABLE = "WGMAP_LIFE_FD"  # the environment variable with the pipe's file descriptor
 HEARTBEAT_INTERVAL_S = 1.0
 HEARTBEAT = b"+"
 READY = b"1"
+LOADING = b">"  # a heartbeat that also reports progress in loading a large state
+T = TypeVar("T")
 _PR_SET_PDEATHSIG = 1  # prctl(2)
 
 
 def notify(message: bytes) -> None:
-    """Send HEARTBEAT or READY to the supervisor. Does nothing if there is no supervisor."""
+    """Send HEARTBEAT, LOADING or READY to the supervisor, if there is one."""
     if (pipe := os.environ.get(PIPE_VARIABLE)) is None:
         return
     try:
@@ -48,6 +52,20 @@ async def heartbeat() -> NoReturn:
     while True:
         notify(HEARTBEAT)
         await asyncio.sleep(HEARTBEAT_INTERVAL_S)
+
+
+def report_loading(chunks: Iterable[T]) -> Iterator[T]:
+    """Yield the chunks of a state, and send LOADING once a second while they are being consumed.
+
+    The time to load a state grows with the cluster, so no fixed timeout fits it. Those who wait for
+    a server count their timeouts from the last LOADING instead. A small state causes none.
+    """
+    reported_at = now()
+    for chunk in chunks:
+        yield chunk
+        if now() - reported_at >= HEARTBEAT_INTERVAL_S:
+            reported_at = now()
+            notify(LOADING)
 
 
 def _import_program(name: str) -> ModuleType:

@@ -13,6 +13,9 @@ from wgmap_cluster.state.rows import Cluster
 from wgmap_cluster.state.state import State
 
 MAX_TENANTS = 200_000  # without the default tenant
+# etcd holds up to three and a half times the state, and besides that the history of an hour or two.
+# With 200,000 tenants that may exceed its default quota of 2 GiB, and then it refuses all writes.
+MAX_TENANTS_ON_ETCD = 100_000
 MAX_TOKENS = 200_000
 VERSION_1_TENANTS = 4096
 VERSION_1_TOKENS = 16_384
@@ -32,6 +35,12 @@ def admit(state: State, cluster: Cluster, *, tenants: int = 0, tokens: int = 0) 
     if tenants and all_tenants > MAX_TENANTS:
         advice = "delete those that are unused, or start a second cluster"
         raise RefusedError(Reason.LIMIT, f"more than {MAX_TENANTS:,} tenants; {advice}")
+    if tenants and all_tenants > MAX_TENANTS_ON_ETCD and _is_on_etcd(state):
+        raise RefusedError(
+            Reason.LIMIT,
+            f"more than {MAX_TENANTS_ON_ETCD:,} tenants could fill the quota of etcd; delete those"
+            " that are unused, or restore a backup on the embedded log (docs/reference/etcd.md)",
+        )
     if tokens and all_tokens > MAX_TOKENS:
         raise RefusedError(
             Reason.LIMIT, f"more than {MAX_TOKENS:,} tokens; revoke the expired ones"
@@ -39,3 +48,7 @@ def admit(state: State, cluster: Cluster, *, tenants: int = 0, tokens: int = 0) 
     if all_tenants > VERSION_1_TENANTS or all_tokens > VERSION_1_TOKENS:
         return replace(cluster, is_extended=True)
     return cluster
+
+
+def _is_on_etcd(state: State) -> bool:
+    return any(not server.mesh_port for server in state.servers.values())

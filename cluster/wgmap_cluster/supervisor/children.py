@@ -18,7 +18,7 @@ from wgmap.errors import ConfigError, ExitCode, WgmapError, describe_os_error
 from wgmap_cluster.runtime import watchdog
 
 STOP_TIMEOUT_S = 5.0  # between SIGTERM and SIGKILL
-START_TIMEOUT_S = 120.0  # until the first heartbeat; loading a million mappings takes 5 s
+START_TIMEOUT_S = 120.0  # until the first heartbeat, or the first progress in loading the state
 HEARTBEAT_TIMEOUT_S = 30.0  # longer than a snapshot takes, or a disk stall that will recover
 # A child that ran for STABLE_UPTIME_S is restarted at once, and others with exponential backoff.
 STABLE_UPTIME_S = 10.0
@@ -43,6 +43,7 @@ class Child:
         self.name = name
         self.process: Process | None = None  # None between two runs
         self.ready = asyncio.Event()
+        self.on_loading: Callable[[], None] = lambda: None  # called at each ``watchdog.LOADING``
         self._was_ever_ready = False
         self._is_exit_expected = False  # We have asked the current process to stop.
         # Without -P, Python imports from the current directory, which others may be able to write.
@@ -134,7 +135,10 @@ class Child:
             os.close(write_end)
 
     def _on_pipe_readable(self, read_end: int) -> None:
-        if watchdog.READY in os.read(read_end, 4096):
+        messages = os.read(read_end, 4096)
+        if watchdog.LOADING in messages:
+            self.on_loading()
+        if watchdog.READY in messages:
             self.ready.set()
             self._was_ever_ready = True
         self._time_left_s = HEARTBEAT_TIMEOUT_S

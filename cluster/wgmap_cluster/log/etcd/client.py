@@ -181,6 +181,19 @@ class Client:
         self._set_timeout(max(TIMEOUT_DECAY * self._timeout_s, TIMEOUT_MARGIN * duration_s))
         return response
 
+    async def read_part(self, request: rpc.TxnRequest) -> rpc.TxnResponse:
+        """Run one of a series of reads at one revision, and repeat it once after a timeout.
+
+        A large state takes hundreds of reads. If each timeout ended the series, a busy etcd might
+        never deliver all of it. Raises EtcdError.
+        """
+        try:
+            return await self.transact(request)
+        except EtcdError as error:
+            if error.status is not Status.DEADLINE_EXCEEDED:
+                raise
+        return await self.transact(request)
+
     async def watch(self, request: rpc.WatchCreateRequest) -> Batches:
         """Like ``Connection.watch``. A failover ends the watch with EtcdError."""
         connection = None

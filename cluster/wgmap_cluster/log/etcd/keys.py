@@ -22,7 +22,8 @@ late.
 """
 
 import secrets
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import pairwise
 from typing import NamedTuple
 
 import msgspec
@@ -42,6 +43,9 @@ ASK = "ask"
 REPLY = "reply"
 WRITABLE_GENERATIONS = 2
 KEPT_GENERATIONS = WRITABLE_GENERATIONS + 1
+# A generation's entries are read in one range of keys for each so many bytes of the snapshot.
+SNAPSHOT_BYTES_PER_RANGE = 8 * 1024 * 1024
+_ID_PREFIXES = 0x10000  # the values of the first four hexadecimal digits of an entry's random ID
 
 
 class HistoryError(Exception):
@@ -87,13 +91,23 @@ class Keys:
         """Return the request whose response ``parse_summary`` parses."""
         return rpc.TxnRequest(success=[self._get(key) for key in (HEAD, SNAPSHOT, LOST)])
 
-    def read_entries(self, after: Position, revision: int) -> rpc.TxnRequest:
-        """Build a request for the log entries after a position, up to ``revision``, unsorted."""
-        end = self._key(f"{LOG}0")  # "0" follows "/".
-        entries = self._get(
-            f"{LOG}/", range_end=end, revision=revision, min_mod_revision=after.revision + 1
-        )
-        return rpc.TxnRequest(success=[entries])
+    def read_entries(self, after: Position, summary: Summary) -> Iterator[rpc.TxnRequest]:
+        """Build the requests for the log entries between a position and a summary, unsorted.
+
+        The log grows with the snapshot, and one call for all of a long log would time out. etcd's
+        own paging does not help, because with a filter it reads the whole range for each page. So
+        each request covers one range of the entries' random IDs.
+        """
+        ranges = summary.snapshot.size // SNAPSHOT_BYTES_PER_RANGE
+        generations = range(max(0, oldest_generation(summary.generation)), summary.generation + 1)
+        bounds = [
+            f"{_generation_prefix(generation)}{number * _ID_PREFIXES // ranges:04x}"
+            for generation in generations
+            for number in range(ranges)
+        ]
+        options = {"revision": summary.revision, "min_mod_revision": after.revision + 1}
+        for first, end in pairwise([f"{LOG}/", *bounds[1:], f"{LOG}0"]):  # "0" follows "/".
+            yield rpc.TxnRequest(success=[self._get(first, range_end=self._key(end), **options)])
 
     def read_keys(self, keys: Iterable[str], revision: int) -> rpc.TxnRequest:
         """Build a request for up to 128 keys as of ``revision`` (0: now), in the given order."""

@@ -57,7 +57,7 @@ async def read(client: Client, layout: Keys, summary: Summary) -> list[bytes]:
     names = (keys.chunk_key(snapshot.name, number) for number in range(snapshot.pieces))
     chunks: list[bytes] = []
     while batch := list(islice(names, CHUNKS_PER_READ)):
-        response = await client.transact(layout.read_keys(batch, summary.revision))
+        response = await client.read_part(layout.read_keys(batch, summary.revision))
         chunks += (pair.value for pair in keys.pairs_of(response))
     if (len(chunks), sum(map(len, chunks))) != (snapshot.pieces, snapshot.size):
         raise HistoryError("its snapshot is incomplete")

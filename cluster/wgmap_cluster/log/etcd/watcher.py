@@ -149,7 +149,7 @@ class Watcher:
         """Resync by listing the entries again if the etcd watch lags too far behind.
 
         A watch takes several event loop iterations for each write, notes included, so that of an
-        overloaded server may never catch up. A listing skips the notes, and needs one call.
+        overloaded server may never catch up. A listing skips the notes, and needs few calls.
         """
         if self._revision < self._awaited_revision:
             if now() - self._awaited_since < MAX_LAG_S:
@@ -228,8 +228,8 @@ class Watcher:
             self.counters["snapshots_installed"] += 1
         entries = []
         if self.position.entries < summary.entries:
-            request = self._keys.read_entries(self.position, summary.revision)
-            entries = keys.pairs_of(await self._client.transact(request))
+            for request in self._keys.read_entries(self.position, summary):
+                entries += keys.pairs_of(await self._client.read_part(request))
         found = self.position.entries + len(entries)
         if found != summary.entries:
             raise HistoryError(f"it counts {summary.entries} entries, but has {found}")

@@ -404,6 +404,20 @@ async def test_the_instance_id_of_a_tenant_lost_in_a_restore_is_not_reassigned(
         assert again["instance_id"] == lost["instance_id"]
 
 
+async def test_a_restore_only_counts_the_tokens_that_are_too_many_to_name(
+    cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("wgmap_cluster.cli.backup.MAX_NAMED_TOKENS", 1)
+    file = tmp_path / "wgmap.backup"
+    for name in "abc":
+        await cluster.apply(CreateToken(tokens.make(name, Role.READ)[1], state_machine.ORIGIN))
+    await wgmap(cluster, "backup", str(file))
+    async with serving(tmp_path / "new.sock") as other:
+        restored = await wgmap(other, "restore", str(file), "--json")
+    assert json.loads(restored.out)["valid_tokens"] == ["a", "b", "c"]
+    assert "(wgmap token revoke): a and 2 more (wgmap token list)\n" in restored.err
+
+
 async def test_a_restore_names_the_tokens_that_are_valid_again(
     cluster: Cluster, tmp_path: Path
 ) -> None:
