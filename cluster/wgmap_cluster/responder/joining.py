@@ -24,7 +24,7 @@ from wgmap_cluster.responder.log_gate import LogGate
 from wgmap_cluster.responder.shares import TenantScheduler, TenantTime
 from wgmap_cluster.responder.stream_consumer import StreamConsumer
 from wgmap_cluster.runtime.rate_limit import has_capacity
-from wgmap_cluster.state import commands, searches
+from wgmap_cluster.state import capacity, commands, searches
 from wgmap_cluster.state.commands import Command, Join, JoinServer, Origin, Reason, Refused
 from wgmap_cluster.state.pools import Search
 from wgmap_cluster.state.rows import Author, ServerEndpoint
@@ -71,6 +71,9 @@ class Joining:
             command = self._decode(invitation, data)
         except ValueError as error:
             raise RejectedError("malformed") from error
+        except commands.RefusedError as error:
+            yield Send(source, encode(_refusal(error.refused)))
+            return
         tenant = self._consumer.tables.invitations[invitation].tenant
         if tenant in self._searches:
             raise RejectedError("join_limited")
@@ -139,12 +142,16 @@ class Joining:
         yield Propose(self._last_number, command)
 
     def _decode(self, invitation: str, data: bytes) -> Join | JoinServer:
-        """Decode a host's or server's join request into a command. Raises ValueError."""
+        """Decode a host's or server's join request into a command.
+
+        Raises ValueError, or RefusedError for a server whose release is too old for this cluster.
+        """
         if not self._consumer.tables.invitations[invitation].for_server:
             host = decode(data, Request)
             name = sanitize_host_name(host.host)
             return Join(invitation, host.control_key, name, _PLACEHOLDER_ORIGIN)
         server = decode(data, ServerRequest)
+        capacity.check_joining_server(self._consumer.tables, server.reads)
         return JoinServer(
             invitation=invitation,
             control_key=server.control_key,

@@ -35,7 +35,7 @@ from wgmap_cluster.replica.evaluation import evaluate
 from wgmap_cluster.replica.members import member_of
 from wgmap_cluster.runtime import state_dir
 from wgmap_cluster.state import commands, servers
-from wgmap_cluster.state.commands import Bootstrap, Origin, Reason
+from wgmap_cluster.state.commands import VERSION, Bootstrap, Origin, Reason
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Server
 
@@ -209,6 +209,7 @@ def join(path: Path, invitation: Invitation, endpoints: Sequence[HostPort]) -> S
         mesh_key=bytes(keys.mesh),
         endpoints=tuple(HostPort(own.host, own.port) for own in own_endpoints(config)),
         mesh_port=config.mesh_port,
+        reads=VERSION,
     )
     # The temporary interface needs a name of its own, of at most 15 characters.
     answer = asyncio.run(join_client.ask(invitation, f"{config.mesh.interface[:14]}+", request))

@@ -3,12 +3,12 @@
 Release 0.3 has lower limits, and is not made for more. So the command that first exceeds one of
 them also sets ``Cluster.is_extended``, a field of format version 2. That command is refused while
 a server reads only version 1. Afterwards every snapshot and backup has version 2, so such a server
-stops with an error when it returns. The field is never reset.
+cannot join, and stops with an error if it returns. The field is never reset.
 """
 
 from msgspec.structs import replace
 
-from wgmap_cluster.state.commands import Reason, RefusedError
+from wgmap_cluster.state.commands import Reason, RefusedError, version_of
 from wgmap_cluster.state.rows import Cluster
 from wgmap_cluster.state.state import State
 
@@ -22,6 +22,12 @@ UPGRADE_ADVICE = (
 )
 
 
+def check_joining_server(state: State, reads: int) -> None:
+    """Raise RefusedError if a server that reads up to this format version could not catch up."""
+    if reads < version_of(state.cluster):
+        raise RefusedError(Reason.NEEDS_UPGRADE, f"upgrade this machine; {UPGRADE_ADVICE}")
+
+
 def admit(state: State, cluster: Cluster, *, tenants: int = 0, tokens: int = 0) -> Cluster:
     """Return the cluster's row for a command that adds so many tenants and tokens.
 
@@ -33,9 +39,8 @@ def admit(state: State, cluster: Cluster, *, tenants: int = 0, tokens: int = 0) 
         advice = "delete those that are unused, or start a second cluster"
         raise RefusedError(Reason.LIMIT, f"more than {MAX_TENANTS:,} tenants; {advice}")
     if tokens and all_tokens > MAX_TOKENS:
-        raise RefusedError(
-            Reason.LIMIT, f"more than {MAX_TOKENS:,} tokens; revoke the expired ones"
-        )
+        advice = "revoke the expired ones"
+        raise RefusedError(Reason.LIMIT, f"more than {MAX_TOKENS:,} tokens; {advice}")
     if all_tenants > VERSION_1_TENANTS or all_tokens > VERSION_1_TOKENS:
         return replace(cluster, is_extended=True)
     return cluster

@@ -3,10 +3,13 @@
 Rows may arrive in any order.
 """
 
-from typing import NamedTuple
+from sys import getsizeof
+from typing import Any, NamedTuple
 
 from wgmap.identifiers import TenantId
 from wgmap_cluster.state.rows import Event
+
+_SPARSE_BYTES = 256  # for each entry of a ``dict``; one that has just grown takes under half
 
 
 class FeedHeads(NamedTuple):
@@ -20,7 +23,9 @@ class FeedHeads(NamedTuple):
 class EventIndex:
     """Finds the newest event of each feed, and a tenant's events by their serial numbers."""
 
-    def __init__(self) -> None:
+    def __init__(self, table: dict[int, Event]) -> None:
+        """Create the index of an empty table of events."""
+        self._table = table
         self.last_number = 0  # The newest event of the cluster is never removed.
         self.by_serial: dict[tuple[int, int], Event] = {}  # by feed and serial number
         self._newest: dict[TenantId | None, Event] = {}
@@ -33,6 +38,9 @@ class EventIndex:
                 del self._newest[old.tenant]
         if new is None:
             return
+        if old is not None:  # Only ``event_expiry`` writes an event again.
+            _shrink(self._table)
+            _shrink(self.by_serial)
         self.last_number = max(self.last_number, new.number)
         if new.tenant is not None:
             self.by_serial[new.feed, new.serial] = new
@@ -51,6 +59,10 @@ class EventIndex:
         else:
             self._newest[heads.tenant] = heads.newest
 
+    def tenants(self) -> list[TenantId]:
+        """Return the tenants that have events."""
+        return [tenant for tenant in self._newest if tenant is not None]
+
     def newest(self, tenant: TenantId) -> Event | None:
         """Return the last event in a tenant's feed, or None if the feed is empty."""
         event = self._newest.get(tenant)
@@ -62,3 +74,11 @@ class EventIndex:
         if newest is None or serial < newest.first_serial:
             return None
         return self.by_serial.get((newest.feed, serial))
+
+
+def _shrink(events: dict[Any, Event]) -> None:
+    """Rebuild a dictionary that has lost most of its entries, because it would keep its size."""
+    if getsizeof(events) > _SPARSE_BYTES * len(events):
+        kept = dict(events)
+        events.clear()
+        events.update(kept)

@@ -3,6 +3,7 @@
 As rows they are the same on every server, also after a snapshot or a restart. An event belongs to
 two *feeds*: the cluster's and its tenant's. Its row stays while either has it, so a busy tenant
 displaces no events of another. A tenant's feed depends on that tenant's events and peers alone.
+In a large cluster it also drops events by their age (``event_expiry``).
 """
 
 from collections.abc import Iterator, Sequence

@@ -388,3 +388,22 @@ def test_a_server_missing_from_a_state_older_than_its_join_does_not_count_as_rem
     assert not roster.is_removed()
     driver.done(commands.Expire(1.0))
     assert roster.is_removed()
+
+
+async def test_the_leader_of_a_large_cluster_drops_old_events_once_all_servers_are_upgraded(
+    whole: Whole, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, "TICK_S", 0.02)
+    monkeypatch.setattr("wgmap_cluster.state.state.SMALL_CLUSTER_TENANTS", 0)
+    tenant = TenantId(7)
+    long_ago = commands.Origin("ms1", "root", "2020-01-01T00:00:00Z")
+    note = commands.Note("noted", "", "", long_ago, tenant)
+    whole.before(bootstrap(1), commands.SetTenant(tenant, long_ago, name="acme"), note)
+    whole.log.servers["ms2"] = Member("ms2", "[fd00::2]:4343")  # it never sent its note
+    async with whole.running():
+        await eventually(lambda: whole.machine.state.cluster.clock > 0.1)
+        index = whole.machine.state.event_index
+        assert index.of_tenant(tenant, 1) is not None
+        assert not whole.replica.publisher.counters["housekeeping.needs_upgrade"]
+        del whole.log.servers["ms2"]
+        await eventually(lambda: index.of_tenant(tenant, 1) is None)

@@ -115,6 +115,19 @@ def test_a_join_with_an_all_zero_key_is_refused(fields: list[object]) -> None:
     assert made.service.counters["rejected.malformed"] == 1
 
 
+@pytest.mark.parametrize("reads", [[], [2]], ids=["0.3", "0.4"])
+def test_a_server_of_release_0_3_cannot_join_a_cluster_beyond_its_limits(reads: list[int]) -> None:
+    made = Network(server("ms1"), replace(ROW, name="new", for_server=True))
+    made.change(replace(made.service._consumer.tables.cluster, is_extended=True))
+    fields = [key("control"), key("mesh"), [("192.0.2.9", 51821)], 51822, *reads]
+    [action] = made.service.serve(MESSAGE + msgpack.encode(fields), (AT, 40000), made.now)
+    if reads:
+        assert isinstance(action, Propose)
+    else:
+        assert isinstance(action, Send)
+        assert "upgrade this machine" in decode(action.datagram, JoinAnswer).text
+
+
 def test_a_long_request_is_refused_by_its_length() -> None:
     made = network()
     for padding, proposals in ((1000, 0), (100, 1)):  # a field of a later release is skipped

@@ -366,6 +366,19 @@ def test_a_postponed_change_shows_in_the_gauges_until_it_is_sent() -> None:
     assert gauges(network.now)["tenants_notifying"] == 0
 
 
+def test_a_tenant_without_work_loses_its_queue_and_is_still_notified(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("wgmap_cluster.responder.notifier.MAX_IDLE_TENANTS", 0)
+    network = Network(*THREE, enrolled("a4"))
+    network.change(mapped("a2", "10.66.2.1/32", version=2))
+    network.tick(1.0)
+    assert not network.service._notifier._queues
+    network.ask("a3", "10.66.4.1/32")
+    (push,) = told(network.change(mapped("a4", "10.66.4.1/32")), "a3")
+    assert prefixes(push) == {"10.66.4.1/32"}
+
+
 def test_many_changes_of_one_subject_are_coalesced() -> None:
     network = settled()
     pushes = []

@@ -98,6 +98,7 @@ def filled(size: int) -> Driver:
         for closed in range(4):
             driver.done(invite(2000 + 4 * number + closed))
             driver.done(commands.Withdraw(f"i{2000 + 4 * number + closed}", ORIGIN))
+    driver.done(commands.Note("note", "", "", ORIGIN, TenantId(FORMER_TENANT + 2)))
     load_snapshot(driver.machine, driver.machine.snapshot())  # An index may be built on first use.
     return driver
 
@@ -116,7 +117,7 @@ def script(driver: Driver) -> Iterator[Command]:
     yield commands.SetPresence((Presence(web, online=True, seen_s=1),))
     yield commands.RecordUsage("ms1", (commands.Reading(TENANT, b"", Traffic(1)),))
     yield commands.Expire(2.0, (web,))
-    yield commands.Renew((web,))
+    yield from (commands.Renew((web,)), commands.DropEvents((TenantId(FORMER_TENANT + 2),), 2**40))
     yield invite(2)
     yield commands.Join("i2", key(3), "web", ORIGIN)
     yield replace(invite(3, "web"), replaces=True)
@@ -206,6 +207,7 @@ def measure(driver: Driver, command: Command) -> Work:
 def measure_all(size: int) -> list[tuple[type, Work]]:
     with pytest.MonkeyPatch.context() as limits:  # Each new row must displace an old one.
         limits.setattr(audit, "MAX_ROWS", 10 * size)
+        limits.setattr("wgmap_cluster.state.state.SMALL_CLUSTER_TENANTS", 1)
         limits.setattr(quota, "TENANT_BYTES", 10**10)
         limits.setattr(peers, "MAX_REVOCATIONS", size)
         limits.setattr(invitations, "MAX_KEYS", 8 * size)
