@@ -377,8 +377,12 @@ class Life:
         server = client_host.server_endpoint(self._lab.server(name))
         with socket_in(self._netns, socket.AF_INET) as udp:
             udp.bind((str(LOOKING_HOST.underlay[0]), PORT))
+
+            def send(datagram: bytes, endpoint: tuple[str, int]) -> None:
+                udp.sendto(datagram, endpoint)
+
             key = LOOKING_HOST.control_key
-            yield LookingHost(udp, Tunnel(key, LOOKING_HOST.control_address, server, udp.sendto))
+            yield LookingHost(udp, Tunnel(key, LOOKING_HOST.control_address, server, send))
 
 
 class LookingHost:

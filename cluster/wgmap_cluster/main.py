@@ -260,7 +260,7 @@ def _find_obstacle(client: Client, config: "ServerConfig") -> str | None:
     except UnavailableError as error:
         return f"its service has not come up ({error}); see {JOURNAL}"
     servers = status["servers"]
-    # The replica of a large cluster has its lease long before the other processes have their copies.
+    # In a large cluster the replica has its lease long before the admin process has the state.
     has_copy = status["cluster_id"] is not None
     has_vote = any(row["name"] == name and row["member"] for row in members)
     has_lease = any(row["name"] == name and row["authoritative"] for row in servers)

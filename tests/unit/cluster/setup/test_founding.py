@@ -22,6 +22,7 @@ from wgmap_cluster.runtime.state_dir import make_keys
 from wgmap_cluster.setup import founding
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.prefixes import text
+from wgmap_cluster.state.state import State
 
 NOBODY = 65534
 OPTIONS = ("--name", "ms1", "--endpoint", "ms1.example.net", "--endpoint", "192.0.2.1:443")
@@ -116,6 +117,17 @@ async def test_the_mesh_port_is_named_only_if_a_server_is_unreachable(
     error = capsys.readouterr().err
     assert "does not answer authoritatively yet" in error
     assert ("UDP port 51821" in error) == is_cut_off
+
+
+@pytest.mark.parametrize("has_copy", [False, True])
+async def test_a_new_server_serves_only_when_its_admin_process_has_the_state(
+    state: Path, monkeypatch: pytest.MonkeyPatch, has_copy: bool
+) -> None:
+    async with serving(state.parent / "admin.sock") as cluster:
+        if not has_copy:
+            cluster.machine.state = State()
+        code = await asyncio.to_thread(init_with_unit, state, monkeypatch)
+    assert (code == 0) == has_copy
 
 
 def test_a_member_that_lost_its_log_founds_no_second_cluster(
