@@ -6,7 +6,11 @@ backup, from a small cluster to a large one. The server has no tunnels, and the 
 *A day after 100 events* adds what is left of the events. A real server cannot be made to wait for a
 day, so that part is the growth of the resident memory of real tables in a process of their own. It
 counts twice, because the replica and the admin process both have the events. The product's scan and
-rule drop them, and memory that Python's allocator does not return counts as used.
+rule drop them, and memory that Python's allocator does not return counts as used. So does the
+cluster's own feed, although it has the same size with any number of tenants.
+
+The events are spread over one day, and so are dropped during the next. If all events expire
+in the same minutes, the allocator keeps most of their memory for later rows, until a restart.
 """
 
 import gc
@@ -33,7 +37,7 @@ from wgmap_cluster.state.rows import Cluster, Presence, Row, pack, unpack
 from wgmap_cluster.state.state import State
 from wgmap_cluster.state.transaction import Transaction
 
-SIZES = (10_000, 30_000)  # tenants; the smaller fills the servers' buffers of recent changes
+SIZES = (2000, 20_000)  # tenants
 EVENT_TENANTS = 5000
 EVENTS = 100  # of each tenant
 LIMIT_KB = 50.0
@@ -63,7 +67,7 @@ def measure(run: Run) -> Iterator[Sample]:
     yield Sample(RESTORED, METRIC, restored_kb, "KB")
     for role, size_kb in by_role_kb.items():
         yield Sample(RESTORED, f"in the {role} process", size_kb, "KB")
-    yield Sample(f"just after {EVENTS} events", METRIC, restored_kb + recent_kb, "KB")
+    yield Sample(f"a day with {EVENTS} events", METRIC, restored_kb + recent_kb, "KB")
     yield Sample(DAY_LATER, METRIC, restored_kb + left_kb, "KB")
 
 

@@ -4,6 +4,7 @@ import pytest
 from msgspec import msgpack
 from msgspec.structs import replace
 
+from support.builders.state_machine import prefix
 from support.builders.tables import SETTINGS, Network, enrolled, key, packed, server, told
 from wgmap.config import parse
 from wgmap.identifiers import DEFAULT_TENANT, NO_PEER
@@ -14,7 +15,7 @@ from wgmap_cluster.responder.joining import MAX_IN_FLIGHT, sanitize_host_name
 from wgmap_cluster.state import invitations
 from wgmap_cluster.state.commands import Join, Reason
 from wgmap_cluster.state.peer_spec import PeerSpec
-from wgmap_cluster.state.rows import Invitation
+from wgmap_cluster.state.rows import Cluster, Invitation
 from wgmap_cluster.stream.messages import Lease, Propose, ProposeResult, Removed
 
 AT = "fd77:676d:6170::abc"
@@ -118,7 +119,7 @@ def test_a_join_with_an_all_zero_key_is_refused(fields: list[object]) -> None:
 @pytest.mark.parametrize("reads", [[], [2]], ids=["0.3", "0.4"])
 def test_a_server_of_release_0_3_cannot_join_a_cluster_beyond_its_limits(reads: list[int]) -> None:
     made = Network(server("ms1"), replace(ROW, name="new", for_server=True))
-    made.change(replace(made.service._consumer.tables.cluster, is_extended=True))
+    made.change(Cluster(bytes(16), prefix("fd77:676d:6170::/64"), is_extended=True))
     fields = [key("control"), key("mesh"), [("192.0.2.9", 51821)], 51822, *reads]
     [action] = made.service.serve(MESSAGE + msgpack.encode(fields), (AT, 40000), made.now)
     if reads:
