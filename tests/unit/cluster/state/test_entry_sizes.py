@@ -132,3 +132,13 @@ def test_a_usage_reading_does_not_rewrite_the_counter_rows_of_other_machines(
         driver.done(commands.RecordUsage(f"{number:063}", (reading,)))
     assert len(driver.machine.state.epochs) == 20
     assert len(driver.entries[-1]) < 300
+
+
+def test_old_events_are_dropped_even_if_every_tenants_last_event_is_large(driver: Driver) -> None:
+    tenants = tuple(map(TenantId, range(100, 1100)))
+    for tenant in tenants:
+        driver.machine.state.put(rows.Tenant(tenant))
+        for serial in (1, 2):
+            change = tenant, "", 1, "changed", "", 400 * WIDE, (), None
+            driver.machine.state.put(rows.Event(2 * tenant + serial, *change, tenant, serial, 1))
+    assert 0 < driver.done(commands.DropEvents(tenants, 2**31)).count < len(tenants)
