@@ -30,9 +30,10 @@ from wgmap_chaos.lab import shell
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.topology import CONTROL_PREFIX, OVERLAY
 from wgmap_cluster.admin import backup
+from wgmap_cluster.replica.old_events import KEPT_S, FeedScan
 from wgmap_cluster.state import events
 from wgmap_cluster.state.commands import SetPresence
-from wgmap_cluster.state.event_expiry import KEPT_S, FeedScan, drop_events
+from wgmap_cluster.state.event_expiry import drop_events
 from wgmap_cluster.state.rows import Cluster, Presence, Row, pack, unpack
 from wgmap_cluster.state.state import State
 from wgmap_cluster.state.transaction import Transaction

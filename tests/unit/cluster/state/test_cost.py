@@ -8,6 +8,7 @@ import sys
 import tracemalloc
 from collections.abc import Iterator
 from contextlib import suppress
+from itertools import chain
 from typing import Any, NamedTuple
 
 import msgspec
@@ -47,6 +48,7 @@ from wgmap_cluster.state.rows import (
     Token,
     Traffic,
 )
+from wgmap_cluster.state.state import State
 
 SMALL = 10
 LARGE = 400
@@ -98,7 +100,6 @@ def filled(size: int) -> Driver:
         for closed in range(4):
             driver.done(invite(2000 + 4 * number + closed))
             driver.done(commands.Withdraw(f"i{2000 + 4 * number + closed}", ORIGIN))
-    driver.done(commands.Note("note", "", "", ORIGIN, TenantId(FORMER_TENANT + 2)))
     load_snapshot(driver.machine, driver.machine.snapshot())  # An index may be built on first use.
     return driver
 
@@ -117,7 +118,7 @@ def script(driver: Driver) -> Iterator[Command]:
     yield commands.SetPresence((Presence(web, online=True, seen_s=1),))
     yield commands.RecordUsage("ms1", (commands.Reading(TENANT, b"", Traffic(1)),))
     yield commands.Expire(2.0, (web,))
-    yield from (commands.Renew((web,)), commands.DropEvents((TenantId(FORMER_TENANT + 2),), 2**40))
+    yield commands.Renew((web,))
     yield invite(2)
     yield commands.Join("i2", key(3), "web", ORIGIN)
     yield replace(invite(3, "web"), replaces=True)
@@ -127,7 +128,7 @@ def script(driver: Driver) -> Iterator[Command]:
     yield commands.Revoke("web", ORIGIN, tenant=TENANT)
     yield commands.DeletePeer("box", TENANT, ORIGIN)
     yield from policy_commands(rule("all", "*", "*", "*"), TENANT)
-    yield from gateway_script()
+    yield from chain(gateway_script(), event_script(state))
     yield commands.Note("note", "", "", ORIGIN, TENANT)
     yield commands.CreateToken(replace(TOKEN, name="new"), ORIGIN)
     yield commands.RevokeToken(TOKEN.name, ORIGIN)
@@ -144,6 +145,12 @@ def script(driver: Driver) -> Iterator[Command]:
     yield commands.SetObserved("ms4", server(4).mesh_key, bytes(4))
     yield commands.RetireServer("ms4", ORIGIN)
     yield commands.RemoveServer("ms4", ORIGIN)
+
+
+def event_script(state: State) -> Iterator[Command]:
+    """Yield the commands that give a tenant its second event, and drop its first."""
+    yield commands.Note("note", "", "", ORIGIN, TenantId(FORMER_TENANT + 2))
+    yield commands.DropEvents((state.event_index.last_number,))
 
 
 def gateway_script() -> Iterator[Command]:

@@ -141,4 +141,5 @@ def test_old_events_are_dropped_even_if_every_tenants_last_event_is_large(driver
         for serial in (1, 2):
             change = tenant, "", 1, "changed", "", 400 * WIDE, (), None
             driver.machine.state.put(rows.Event(2 * tenant + serial, *change, tenant, serial, 1))
-    assert 0 < driver.done(commands.DropEvents(tenants, 2**31)).count < len(tenants)
+    starts = tuple(2 * tenant + 2 for tenant in tenants)
+    assert 0 < driver.done(commands.DropEvents(starts)).count < len(tenants)

@@ -11,9 +11,9 @@ from support.calls import count_calls
 from wgmap.errors import GoneError
 from wgmap.identifiers import TenantId
 from wgmap_cluster.admin.feed import Feed
+from wgmap_cluster.replica.old_events import KEPT_S, FeedScan
 from wgmap_cluster.state import event_expiry, events
 from wgmap_cluster.state.commands import MAX_BATCH, DropEvents, Note
-from wgmap_cluster.state.event_expiry import KEPT_S, FeedScan
 from wgmap_cluster.state.rows import Event, Tenant, tombstone
 from wgmap_cluster.state.state import SMALL_CLUSTER_TENANTS, State
 
@@ -69,7 +69,7 @@ def test_a_small_cluster_drops_no_event(driver: Driver) -> None:
     note(driver, ACME, 3)
     note(driver, None, CLUSTER_EVENTS)
     assert drop(driver, 9 * KEPT_S) == []
-    driver.done(DropEvents((ACME,), START_S + 9 * KEPT_S))
+    driver.done(DropEvents((Feed(state, ACME).last(1)[0].number,)))
     assert serials(driver) == [1, 2, 3]
 
 
@@ -115,6 +115,7 @@ def test_one_command_drops_a_limited_number_of_events(
     driver: Driver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(event_expiry, "MAX_DROPPED", 4)
+    monkeypatch.setattr("wgmap_cluster.replica.old_events.MAX_DROPPED", 4)
     note(driver, ACME, 7)
     note(driver, OTHER, 6)
     assert drop(driver, KEPT_S) == [4, 4, 3]
