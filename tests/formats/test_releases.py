@@ -184,6 +184,8 @@ class RecordedEtcd:
             )
         return response
 
+    read_part = transact
+
 
 def test_the_entries_in_etcd_give_the_same_state(release: Path) -> None:
     """The snapshot has only the first entry."""
