@@ -344,7 +344,7 @@ def _large_cluster() -> str:
         rows.append((title, *(f"{value:,.0f} {unit}".strip() for value in values)))
     for role in sizing.SERVER_PROCESSES:
         peaks_gb = (sizing.peak_memory_gb(engine, role) for engine in results.groups)
-        rows.append((f"peak memory of the {role}", *(f"{peak:.2f} GB" for peak in peaks_gb)))
+        rows.append((f"peak memory, {role} process", *(f"{peak:.2f} GB" for peak in peaks_gb)))
     database_mb = results.median(f"etcd/{size}/backup", "etcd's database")
     cells = (f"{database_mb:,.0f} MB" if engine == "etcd" else "" for engine in results.groups)
     rows.append(("etcd's database at the end", *cells))
