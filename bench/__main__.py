@@ -37,6 +37,7 @@ NAMES = (
     "fleet_pages",
     "customers",
     "engines",
+    "large_cluster",
     "validation",
 )
 ALL = "all"

@@ -10,3 +10,4 @@ BENCHMARK = Benchmark(
     x_metric=answers.TENANTS,
     y_unit="ms",
 )
+"""A cluster whose customers are its tenants, with up to 100,000 of them."""

@@ -8,6 +8,7 @@ import sys
 import tracemalloc
 from collections.abc import Iterator
 from contextlib import suppress
+from itertools import chain
 from typing import Any, NamedTuple
 
 import msgspec
@@ -47,6 +48,7 @@ from wgmap_cluster.state.rows import (
     Token,
     Traffic,
 )
+from wgmap_cluster.state.state import State
 
 SMALL = 10
 LARGE = 400
@@ -126,7 +128,7 @@ def script(driver: Driver) -> Iterator[Command]:
     yield commands.Revoke("web", ORIGIN, tenant=TENANT)
     yield commands.DeletePeer("box", TENANT, ORIGIN)
     yield from policy_commands(rule("all", "*", "*", "*"), TENANT)
-    yield from gateway_script()
+    yield from chain(gateway_script(), event_script(state))
     yield commands.Note("note", "", "", ORIGIN, TENANT)
     yield commands.CreateToken(replace(TOKEN, name="new"), ORIGIN)
     yield commands.RevokeToken(TOKEN.name, ORIGIN)
@@ -143,6 +145,12 @@ def script(driver: Driver) -> Iterator[Command]:
     yield commands.SetObserved("ms4", server(4).mesh_key, bytes(4))
     yield commands.RetireServer("ms4", ORIGIN)
     yield commands.RemoveServer("ms4", ORIGIN)
+
+
+def event_script(state: State) -> Iterator[Command]:
+    """Yield the commands that give a tenant its second event, and drop its first."""
+    yield commands.Note("note", "", "", ORIGIN, TenantId(FORMER_TENANT + 2))
+    yield commands.DropEvents((state.event_index.last_number,))
 
 
 def gateway_script() -> Iterator[Command]:
@@ -206,6 +214,7 @@ def measure(driver: Driver, command: Command) -> Work:
 def measure_all(size: int) -> list[tuple[type, Work]]:
     with pytest.MonkeyPatch.context() as limits:  # Each new row must displace an old one.
         limits.setattr(audit, "MAX_ROWS", 10 * size)
+        limits.setattr("wgmap_cluster.state.state.SMALL_CLUSTER_TENANTS", 1)
         limits.setattr(quota, "TENANT_BYTES", 10**10)
         limits.setattr(peers, "MAX_REVOCATIONS", size)
         limits.setattr(invitations, "MAX_KEYS", 8 * size)

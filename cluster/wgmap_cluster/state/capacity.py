@@ -1,0 +1,59 @@
+"""The limits on a cluster's tenants and API tokens.
+
+Release 0.3 has lower limits, and is not made for more. So the command that first exceeds one of
+them also sets ``Cluster.is_extended``, a field of format version 2. That command is refused while
+a server reads only version 1. Afterwards every snapshot and backup has version 2, so such a server
+cannot join, and stops with an error if it returns. The field is never reset.
+"""
+
+from msgspec.structs import replace
+
+from wgmap_cluster.state.commands import Reason, RefusedError, version_of
+from wgmap_cluster.state.rows import Cluster
+from wgmap_cluster.state.state import State
+
+MAX_TENANTS = 200_000  # without the default tenant
+# etcd holds up to three and a half times the state, and besides that the history of an hour or two.
+# With 200,000 tenants that may exceed its default quota of 2 GiB, and then it refuses all writes.
+MAX_TENANTS_ON_ETCD = 100_000
+MAX_TOKENS = 200_000
+VERSION_1_TENANTS = 4096
+VERSION_1_TOKENS = 16_384
+UPGRADE_ADVICE = (
+    f"for more than {VERSION_1_TENANTS:,} tenants or {VERSION_1_TOKENS:,} tokens,"
+    " every server must be running, with release 0.4 or later"
+)
+
+
+def check_joining_server(state: State, reads: int) -> None:
+    """Raise RefusedError if a server that reads up to this format version could not catch up."""
+    if reads < version_of(state.cluster):
+        raise RefusedError(Reason.NEEDS_UPGRADE, f"upgrade this machine; {UPGRADE_ADVICE}")
+
+
+def admit(state: State, cluster: Cluster, *, tenants: int = 0, tokens: int = 0) -> Cluster:
+    """Return the cluster's row for a command that adds so many tenants and tokens.
+
+    ``cluster`` is the row that the command would write otherwise. Raises RefusedError at a limit.
+    """
+    all_tenants = state.tenant_count + tenants
+    all_tokens = len(state.tokens) + tokens
+    if tenants and all_tenants > MAX_TENANTS:
+        advice = "delete those that are unused, or start a second cluster"
+        raise RefusedError(Reason.LIMIT, f"more than {MAX_TENANTS:,} tenants; {advice}")
+    if tenants and all_tenants > MAX_TENANTS_ON_ETCD and _is_on_etcd(state):
+        raise RefusedError(
+            Reason.LIMIT,
+            f"more than {MAX_TENANTS_ON_ETCD:,} tenants could fill the quota of etcd; delete those"
+            " that are unused, or restore a backup on the embedded log (docs/reference/etcd.md)",
+        )
+    if tokens and all_tokens > MAX_TOKENS:
+        advice = "revoke the expired ones"
+        raise RefusedError(Reason.LIMIT, f"more than {MAX_TOKENS:,} tokens; {advice}")
+    if all_tenants > VERSION_1_TENANTS or all_tokens > VERSION_1_TOKENS:
+        return replace(cluster, is_extended=True)
+    return cluster
+
+
+def _is_on_etcd(state: State) -> bool:
+    return any(not server.mesh_port for server in state.servers.values())
