@@ -76,5 +76,5 @@ class CallbackModule(CallbackBase):
         self._display.display("\n".join(lines), stderr=True)
 
     def _remember(self, result: Any, what: str) -> None:
-        host, task, values = result.host, result.task, result.result
-        self._errors[host.get_name()] = f'{what} at "{task.name or task.action}": {reason(values)}'
+        task_name = result.task.name or result.task.action
+        self._errors[result.host.get_name()] = f'{what} at "{task_name}": {reason(result.result)}'

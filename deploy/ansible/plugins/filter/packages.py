@@ -119,7 +119,8 @@ def _fits(version: str, start: str, machine: dict[str, Any]) -> bool:
 
 def _why_unsupported(machine: dict[str, Any]) -> str:
     """Return why no package can be built for a machine, or an empty string."""
-    architecture, python = machine["architecture"], machine["python"]
+    architecture = machine["architecture"]
+    python = machine["python"]
     if architecture not in ARCHITECTURES:
         remedy = "Use another machine."
         if architecture in ("armhf", "armel", "i386"):
@@ -140,7 +141,8 @@ def _why_missing(
     machine: dict[str, Any], package: str, release: str, offers: str | list[str]
 ) -> str:
     """Return which package a supported machine lacks, and how to build it."""
-    architecture, python = machine["architecture"], machine["python"]
+    architecture = machine["architecture"]
+    python = machine["python"]
     command = "`make packages SUITES=none`"  # only the agent's, for both architectures
     if package == "wgmap-server" or release.startswith("0.3."):
         command = f"`make packages SUITES={SUITES[python]}` on an {architecture} machine"

@@ -121,7 +121,8 @@ def main() -> None:
         supports_check_mode=True,
     )
     module.run_command_environ_update = ENVIRONMENT
-    state, names = module.params["state"], module.params["names"]
+    state = module.params["state"]
+    names = module.params["names"]
     if state == "listed":
         if not module.check_mode:
             apt_get(module, ["update"])  # It also fails if only somebody else's source is broken.
