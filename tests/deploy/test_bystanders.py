@@ -28,6 +28,7 @@ from support.processes.ansible import (
     Done,
     fake_host,
     joined,
+    listing,
     needs_ansible,
     role_tasks,
 )
@@ -35,9 +36,8 @@ from support.processes.ansible import (
 PLAYBOOKS = sorted((COLLECTION / "playbooks").glob("*.yml"))
 TENANT = {"name": "default", "overlay": ["10.66.0.0/16"], "domain": None, "instance_id": 0}
 TENANT |= {"own_overlay": False, "suspended": False}
-WGMAP = f"""case "$*" in
-*"server list") echo '{{"servers": []}}' ;;
-*"tenant list") echo '{json.dumps([TENANT])}' ;;
+WGMAP = """case "$*" in
+*"server list") echo '{"servers": []}' ;;
 *" list"*) echo '[]' ;;
 esac"""
 RELEASE = "0.3.0"
@@ -85,7 +85,9 @@ def test_hosts_are_divided_into_batches_as_by_serial(sizes: Any, numbers: list[i
 
 def inventory(control: ControlHost, **groups: dict[str, Any]) -> dict[str, Any]:
     """Return an inventory with these groups' hosts, and the working server ms1 by default."""
-    server = fake_host(control.directory / "ms1", programs={"wgmap": WGMAP})
+    server = fake_host(
+        control.directory / "ms1", programs={"wgmap": WGMAP}, listed=listing([TENANT])
+    )
     groups = {"map_servers": {"ms1": server}} | groups
     return {"all": {"vars": VARIABLES}} | {name: {"hosts": hosts} for name, hosts in groups.items()}
 

@@ -6,7 +6,6 @@ dnsmasq has the file that ``wgmap-agent enable-gateway`` writes.
 
 import socket
 import subprocess
-import sys
 import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -27,6 +26,7 @@ from support.processes.ansible import (
     fake_host,
     joined,
     needs_ansible,
+    real_server,
     role_tasks,
 )
 from support.processes.ui_cluster import ui_server
@@ -54,16 +54,14 @@ VARIABLES = {
 def enrol(control: ControlHost, *arguments: str) -> Done:
     """Run only the tasks of the playbook ``agents`` that create the gateway key and the group."""
     directory = control.directory
-    wgmap = Path(sys.executable).with_name("wgmap")
     socket_path = directory / "admin.sock"
-    programs = {"wgmap": f'exec {wgmap} --socket {socket_path} "$@"'}
     hosts = {}
     for name in MEMBERS:
         key = Client(socket_path).get(f"/v1/peers/{name}")["control_key"]
         hosts[name] = fake_host(directory / name, modules=(), result=joined(key))
     inventory = {
         "all": {"vars": VARIABLES | {"agent_group_key_file": f"{directory}/edge.key"}},
-        "map_servers": {"hosts": {"ms1": fake_host(directory / "ms1", programs=programs)}},
+        "map_servers": {"hosts": {"ms1": real_server(directory / "ms1", socket_path)}},
         "agents": {"hosts": hosts},
     }
     tasks = role_tasks("agent", "main", "servers", "compare", "enrol")

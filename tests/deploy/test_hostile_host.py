@@ -17,6 +17,7 @@ from support.processes.ansible import (
     Done,
     fake_host,
     joined,
+    listing,
     needs_ansible,
 )
 
@@ -26,8 +27,6 @@ REFUSAL = "inject_facts_as_vars = false"
 WGMAP = """echo "$*" >> {asked}
 case "$*" in
 *"server list") echo '{{"servers": []}}' ;;
-*"peer list"*) echo '{peers}' ;;
-*"tenant list") echo '{tenants}' ;;
 esac
 """
 TENANT = {
@@ -54,9 +53,9 @@ def enrol_liar(control: ControlHost, **variables: str) -> tuple[Done, list[str]]
         "tags": [],
     }
     peer |= {"group": None, "exit": False, "suspended": False}
-    peers = json.dumps([peer | {"name": "liar"}, peer | {"name": "victim"}])
-    script = WGMAP.format(asked=asked, peers=peers, tenants=json.dumps([TENANT]))
-    server = fake_host(directory / "ms1", programs={"wgmap": script})
+    listed = listing([TENANT], [peer | {"name": "liar"}, peer | {"name": "victim"}])
+    script = WGMAP.format(asked=asked)
+    server = fake_host(directory / "ms1", programs={"wgmap": script}, listed=listed)
     facts = {
         "agent_name": "victim",
         "agent_prefixes": ["10.66.0.0/16"],
@@ -95,18 +94,17 @@ def test_a_missing_tenant_is_made_before_its_host_is_invited(control: ControlHos
 
 def test_a_host_that_hides_its_join_is_recorded_as_joined(control: ControlHost) -> None:
     directory = control.directory
-    peers = json.dumps([{"tenant": "default", "name": "liar"}])
+    after = json.dumps(listing([TENANT], [{"tenant": "default", "name": "liar"}]))
     script = f"""case "$*" in
 *"server list") echo '{{"servers": []}}' ;;
-*"tenant list") echo '{json.dumps([TENANT])}' ;;
-*"peer list"*) [ -e {directory}/invited ] && echo '{peers}' || echo '[]' ;;
-invite*) : > {directory}/invited ;;
+invite*) printf %s '{after}' > {directory}/ms1/tenants.json ;;
 esac
 """
+    server = fake_host(directory / "ms1", programs={"wgmap": script}, listed=listing([TENANT]))
     result = MACHINE | {"rc": 0, "stdout": json.dumps({"name": "another"})}
     inventory = {
         "all": {"vars": {"common_overlay": ["10.66.0.0/16"], "common_firewall": False}},
-        "map_servers": {"hosts": {"ms1": fake_host(directory / "ms1", programs={"wgmap": script})}},
+        "map_servers": {"hosts": {"ms1": server}},
         "agents": {"hosts": {"liar": fake_host(directory / "liar", modules=(), result=result)}},
     }
     played = control.play(inventory, "agents")
@@ -128,11 +126,14 @@ def test_a_refused_change_and_a_failed_restart_stop_no_other_tenant(control: Con
     (directory / "deployed.json").write_text(json.dumps(record))
     (directory / "policy.toml").touch()
     asked = directory / "asked"
-    script = WGMAP.format(asked=asked, peers=json.dumps(peers), tenants=json.dumps(tenants))
+    script = WGMAP.format(asked=asked)
     script += """case "$*" in
 "peer set refused"*) echo "it is locked" >&2; exit 1 ;;
 policy*) /bin/cat > /dev/null ;;
 esac"""
+    server = fake_host(
+        directory / "ms1", programs={"wgmap": script}, listed=listing(tenants, peers)
+    )
     hosts = {}
     for name in names:
         status = json.dumps({"registered": name != "broken"})
@@ -142,7 +143,7 @@ esac"""
     variables = {"agent_policy": str(directory / "policy.toml"), "agent_ready_timeout_s": 1}
     inventory = {
         "all": {"vars": {"common_overlay": ["10.66.0.0/16"], "common_firewall": False}},
-        "map_servers": {"hosts": {"ms1": fake_host(directory / "ms1", programs={"wgmap": script})}},
+        "map_servers": {"hosts": {"ms1": server}},
         "agents": {"hosts": hosts, "vars": variables},
     }
 

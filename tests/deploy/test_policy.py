@@ -4,7 +4,6 @@ The server's ``wgmap`` is the real one, in front of an in-memory cluster. The ag
 """
 
 import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -17,6 +16,7 @@ from support.processes.ansible import (
     fake_host,
     joined,
     needs_ansible,
+    real_server,
     role_tasks,
 )
 from support.processes.ui_cluster import UiServer, ui_server
@@ -38,13 +38,11 @@ def server(tmp_path: Path) -> Iterator[UiServer]:
 def enrol(control: ControlHost, *arguments: str, code: int = 0, **agents: dict[str, Any]) -> Done:
     """Run the tasks that change the cluster, for these agents and for one that needs a tag."""
     directory = control.directory
-    wgmap = Path(sys.executable).with_name("wgmap")
-    programs = {"wgmap": f'exec {wgmap} --socket {directory}/admin.sock "$@"'}
     peer = Client(directory / "admin.sock").get("/v1/peers/cpe-berlin-01")
     shared = fake_host(directory / "agent", modules=(), result=joined(peer["control_key"]))
     inventory = {
         "all": {"vars": {"common_overlay": ["10.66.0.0/16", "fd66::/64"]}},  # as in the cluster
-        "map_servers": {"hosts": {"ms1": fake_host(directory / "ms1", programs=programs)}},
+        "map_servers": {"hosts": {"ms1": real_server(directory / "ms1", directory / "admin.sock")}},
         "agents": {
             "vars": shared | {"agent_policy": str(directory / "policy.toml")},
             "hosts": {"cpe-berlin-01": {"agent_tags": ["cpe"]}, **agents},

@@ -15,6 +15,7 @@ from support.processes.ansible import (
     ControlHost,
     fake_host,
     joined,
+    listing,
     needs_ansible,
     role_tasks,
     write_script,
@@ -25,9 +26,6 @@ pytestmark = [pytest.mark.slow, needs_ansible]
 TEMPLATE = '{{ lookup("pipe", "touch $WGMAP_CA") }}'
 SERVER = """case "$*" in
 *"server list") echo '{{"servers": []}}' ;;
-*"peer list"*) echo '[{peer}]' ;;
-*"group list") echo '[]' ;;
-*"tenant list") echo '[{tenant}]' ;;
 *) echo "server: $WGMAP_TRUST $*" >> {asked} ;;
 esac
 """
@@ -83,7 +81,8 @@ def play(
     directory = control.directory
     asked = directory / "asked"
     asked.write_text("")
-    server = SERVER.format(asked=asked, peer=json.dumps(peer), tenant=json.dumps(TENANT))
+    programs = {"wgmap": SERVER.format(asked=asked)}
+    server = fake_host(directory / "ms1", programs=programs, listed=listing([TENANT], [peer]))
     signer = SIGNER.format(asked=asked, answer=TEMPLATE)
     status = json.dumps({"name": "a1", "registered": True, "changed": False})
     result = machine | {"rc": 0, "stdout": status, "is_outdated": False}
@@ -100,7 +99,7 @@ def play(
     }
     inventory: dict[str, Any] = {
         "all": {"vars": variables},
-        "map_servers": {"hosts": {"ms1": fake_host(directory / "ms1", programs={"wgmap": server})}},
+        "map_servers": {"hosts": {"ms1": server}},
         "agents": {"hosts": {"a1": agent}},
     }
     output = control.play(inventory, *arguments).output

@@ -4,7 +4,6 @@ import base64
 import json
 import shutil
 import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +18,7 @@ from support.processes.ansible import (
     fake_host,
     joined,
     needs_ansible,
+    real_server,
     role_tasks,
 )
 from support.processes.ui_cluster import ui_server
@@ -229,9 +229,7 @@ def test_a_restore_without_the_right_key_contacts_no_server(
 def test_colleagues_who_deploy_in_turn_are_told_of_no_manual_change(tmp_path: Path) -> None:
     socket_path = tmp_path / "admin.sock"
     client = Client(socket_path)
-    wgmap = f'exec {Path(sys.executable).with_name("wgmap")} --socket {socket_path} "$@"'
-    modules = "command", "slurp", "stat", "copy", "file"
-    ms1 = fake_host(tmp_path / "ms1", programs={"wgmap": wgmap}, modules=modules)
+    ms1 = real_server(tmp_path / "ms1", socket_path, "slurp", "stat", "copy", "file")
     tasks = role_tasks("agent", "main", "servers", "compare", "enrol")
     alice, bob = ControlHost(tmp_path / "alice"), ControlHost(tmp_path / "bob")
     for colleague in (alice, bob):

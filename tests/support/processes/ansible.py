@@ -8,6 +8,7 @@ import json
 import os
 import shutil
 import subprocess
+import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -53,26 +54,48 @@ def fake_host(
     programs: Mapping[str, str] | None = None,
     modules: Sequence[str] = ("command",),
     result: Mapping[str, Any] | None = None,
+    listed: Mapping[str, Any] | None = None,
 ) -> dict[str, Any]:
     """Make a host in a directory, and return its variables for an inventory.
 
     Its Python runs only ``modules``, and their PATH has only ``programs``, which are shell scripts
     by name. Every other module does nothing and returns ``result``, or fails if there is none.
+    Only the module ``tenants`` returns ``listed`` (see ``listing``), from the file tenants.json.
     """
     for name, script in (programs or {}).items():
         write_script(directory / "bin" / name, f"#!/bin/sh\n{script}\n")
     run = f'printf %s "$module" | PATH={directory}/bin /usr/bin/python3'
     cases = "".join(f"*.modules.{name}\\'*) {run} ;;\n" for name in modules)
+    cases += f"*.modules.tenants\\'*) cat {directory}/tenants.json ;;\n"
     script = f'#!/bin/sh\nmodule=$(cat)\ncase "$module" in\n{cases}*) cat "$0.json" ;;\nesac\n'
     python = write_script(directory / "python", script)
     refusal = {"failed": True, "msg": "the fake host lacks this module"}
     Path(f"{python}.json").write_text(json.dumps(result or refusal))
+    (directory / "tenants.json").write_text(json.dumps(listed or refusal))
     return {
         "ansible_connection": "local",
         "ansible_become": False,
         "ansible_pipelining": True,  # The module comes on standard input.
         "ansible_python_interpreter": python,
     }
+
+
+def listing(tenants: Sequence[Any], hosts: Sequence[Any] = ()) -> dict[str, str]:
+    """Return the result of the module ``tenants`` for these rows, without groups."""
+    return {"tenants": json.dumps(tenants), "hosts": json.dumps(hosts), "groups": "[]"}
+
+
+def real_server(directory: Path, socket: Path, *modules: str) -> dict[str, Any]:
+    """Make a host with the real ``wgmap`` in front of an admin socket, and return its variables.
+
+    It runs ``modules``, and those through which the roles ask a cluster.
+    """
+    wgmap = f'exec {Path(sys.executable).with_name("wgmap")} "$@"'
+    modules = ("command", "tenants", *modules)
+    host = fake_host(directory, programs={"wgmap": wgmap}, modules=modules)
+    python = host["ansible_python_interpreter"]
+    script = f"#!/bin/sh\nWGMAP_SOCKET={socket} exec {python}\n"
+    return host | {"ansible_python_interpreter": write_script(directory / "with_socket", script)}
 
 
 def joined(control_key: str, *, has_certificate: bool = False) -> dict[str, Any]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import ipaddress
+import re
 from typing import Any
 
 DOCUMENTATION = """
@@ -58,6 +59,8 @@ ADVICE = "Change the inventory, or let it win with -e common_overwrite=true"
 PEER_KEYS = ("prefixes", "allowed_endpoints", "tags", "exit")
 GROUP_KEYS = ("prefixes", "address", "key", "port", "exit", "tags")
 VARIABLES = {"agent_group_key": "agent_group_key_file"}  # where the name is not that of the key
+# It matches only the names that the API accepts, so that a damaged record fails no request.
+TENANT_OF_PEER = re.compile(r"peer (?![0-9]+/)([a-z0-9][a-z0-9_.-]{0,62})/")
 
 Row = dict[str, Any]
 
@@ -176,6 +179,12 @@ def joined_peers(peers: list[Row], deployed: dict[str, Row]) -> dict[str, Row]:
     return {subject: {"has_joined": True} for subject in deployed if subject.lower() in listed}
 
 
+def unjoined_tenants(deployed: dict[str, Row]) -> list[str]:
+    """Return the tenants with a peer that the deployment record has not yet seen in the cluster."""
+    subjects = [subject for subject in deployed if not deployed[subject].get("has_joined")]
+    return sorted({found[1] for found in map(TENANT_OF_PEER.match, subjects) if found})
+
+
 def _is_suspended(*rows: Row | None) -> bool:
     return any(row and row["suspended"] for row in rows)
 
@@ -257,4 +266,8 @@ class FilterModule:
 
     def filters(self) -> dict[str, Any]:
         """Return the filters by name."""
-        return {"keep_changes": keep_changes, "joined_peers": joined_peers}
+        return {
+            "keep_changes": keep_changes,
+            "joined_peers": joined_peers,
+            "unjoined_tenants": unjoined_tenants,
+        }

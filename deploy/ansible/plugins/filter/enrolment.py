@@ -22,17 +22,17 @@ options:
     elements: dict
     required: true
   known:
-    description: The output of C(wgmap --json peer list --kind=host).
+    description: C(hosts) of the module C(tenants).
     type: str
     required: true
   tenants:
-    description: The output of C(wgmap --json tenant list).
+    description: C(tenants) of the module C(tenants).
     type: str
     default: "[]"
 """
 
 EXAMPLES = """
-todo: "{{ agents | wgmap.rollout.enrolment(peers.stdout, tenants.stdout) }}"
+todo: "{{ agents | wgmap.rollout.enrolment(listed.hosts, listed.tenants) }}"
 """
 
 RETURN = """
@@ -55,8 +55,8 @@ _ABSENT_TENANT: dict[str, Any] = {"overlay": [], "domain": None, "instance_id": 
 def enrolment(agents: list[dict[str, Any]], known: str, tenants: str = "[]") -> dict[str, Any]:
     """Return the changes of tenants and peers, the invitations, policies and refused hosts.
 
-    ``known`` is the output of ``wgmap --json peer list``, and ``tenants`` that of
-    ``wgmap --json tenant list``.
+    ``known`` is JSON as of ``wgmap --json peer list``, and ``tenants`` as of
+    ``wgmap --json tenant list``. The module ``tenants`` returns the rows that concern the agents.
     """
     rows = {row["name"]: row for row in json.loads(tenants)}
     namesakes: dict[str, dict[str, dict[str, Any]]] = {}  # by name and tenant

@@ -23,13 +23,13 @@ options:
     elements: dict
     required: true
   known:
-    description: The output of C(wgmap --json group list).
+    description: C(groups) of the module C(tenants).
     type: str
     required: true
 """
 
 EXAMPLES = """
-todo: "{{ agents | wgmap.rollout.group_changes(groups.stdout) }}"
+todo: "{{ agents | wgmap.rollout.group_changes(listed.groups) }}"
 """
 
 RETURN = """
@@ -47,7 +47,7 @@ KEY_BYTES = 32
 def group_changes(agents: list[dict[str, Any]], known: str) -> dict[str, Any]:
     """Return the commands that add or change groups, and the reasons for refusing others.
 
-    ``known`` is the output of ``wgmap --json group list``.
+    ``known`` is JSON as of ``wgmap --json group list``.
     """
     wanted: dict[tuple[str, str], dict[str, Any]] = {}  # by tenant and name
     refused = []
@@ -160,7 +160,7 @@ def network_versions(prefixes: list[str]) -> list[int]:
 def known_key(listed: str, owner: dict[str, Any]) -> str:
     """Return the public key that the cluster has for a gateway, or an empty string.
 
-    ``listed`` is the output of ``wgmap --json group list`` or ``gateway list``. ``owner`` has the
+    ``listed`` is JSON as of ``wgmap --json group list`` or ``gateway list``. ``owner`` has the
     gateway's ``name``, the key's ``field`` in that list, and for a group its ``tenant``.
     """
     wanted = owner.get("tenant"), str(owner["name"]).lower()

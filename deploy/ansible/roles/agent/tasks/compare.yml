@@ -12,21 +12,19 @@
   changed_when: false
   check_mode: false
 
-# Devices are peers too, but no inventory has them.
-- name: List the tenants, the hosts and the groups
-  ansible.builtin.command:
-    argv: "{{ ['wgmap', '--json'] + item }}"
-  loop: >-
-    {{ [['tenant', 'list'], ['peer', 'list', '--kind=host']]
-       + ([['group', 'list']] if agent_records | selectattr('group.name') else []) if agent_answers else [] }}
+- name: Read what earlier deployments have set
+  ansible.builtin.import_tasks: recall.yml
+
+# The next task also needs the tenants of invited hosts that have failed in this run, or are not in it.
+- name: Read the inventory's tenants, with their hosts and groups
+  wgmap.rollout.tenants:
+    names: "{{ agent_records | map(attribute='tenant') | list + agent_deployed | wgmap.rollout.unjoined_tenants }}"
+    lists: "{{ ['hosts'] + (['groups'] if agent_records | selectattr('group.name') else []) }}"
+    control_keys: "{{ agent_records | map(attribute='control_key') | select | list }}"
   delegate_to: "{{ agent_enroller }}"
   run_once: true
   register: agent_listed
-  changed_when: false
-  check_mode: false
-
-- name: Read what earlier deployments have set
-  ansible.builtin.import_tasks: recall.yml
+  when: agent_answers | length > 0
 
 # A host may have used its invitation after the last deployment, and may fail in this one.
 - name: Record which hosts have joined
@@ -39,7 +37,7 @@
     argv: [wgmap, policy, show, "--tenant={{ item }}"]
   loop: >-
     {{ agent_records | selectattr('policy') | map(attribute='tenant')
-       | intersect(agent_listed.results[0].stdout | default('[]') | from_json | map(attribute='name')) }}
+       | intersect(agent_tenants | from_json | map(attribute='name')) }}
   delegate_to: "{{ agent_enroller }}"
   run_once: true
   register: agent_in_force

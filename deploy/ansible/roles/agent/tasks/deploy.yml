@@ -37,18 +37,18 @@
   # A host can use its invitation and report a failure, so only the cluster says who has joined.
   always:
     - name: List the hosts after the invitations
-      ansible.builtin.command:
-        argv: [wgmap, --json, peer, list, --kind=host]
+      wgmap.rollout.tenants:
+        names: "{{ agent_todo.invitations | map('split', '/') | map('first') | list }}"
+        lists: [hosts]
       delegate_to: "{{ agent_enroller }}"
       run_once: true
       register: agent_relisted
-      changed_when: false
       when: agent_has_invited
 
     - name: Record which hosts have joined
       ansible.builtin.import_tasks: record.yml
       vars:
-        agent_recorded: "{{ agent_relisted.stdout | from_json | wgmap.rollout.joined_peers(agent_deployed) }}"
+        agent_recorded: "{{ agent_relisted.hosts | from_json | wgmap.rollout.joined_peers(agent_deployed) }}"
       when: agent_has_invited
 
 - name: Start

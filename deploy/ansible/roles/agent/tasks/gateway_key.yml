@@ -6,19 +6,37 @@
 - name: Find a map server that answers
   ansible.builtin.import_tasks: servers.yml
 
-- name: List the gateway keys that the cluster knows
+- name: List the keys of the shared gateways
   ansible.builtin.command:
-    argv: [wgmap, --json, "{{ agent_key_owner.kind }}", list]
+    argv: [wgmap, --json, gateway, list]
   delegate_to: "{{ agent_enroller }}"
   run_once: true
-  register: agent_key_owners
+  register: agent_key_gateways
   changed_when: false
   check_mode: false
-  when: agent_answers | length > 0
+  when: agent_key_owner.kind == 'gateway' and agent_answers | length > 0
+
+# The next task runs once for all hosts, and sees the others' facts but not their role variables.
+- name: Name the group's tenant
+  ansible.builtin.set_fact:
+    agent_key_tenant: "{{ agent_key_owner.tenant }}"
+  when: agent_key_owner.kind == 'group'
+
+- name: List the keys of the groups in these tenants
+  wgmap.rollout.tenants:
+    names: >-
+      {{ ansible_play_hosts | map('extract', hostvars) | selectattr('agent_key_tenant', 'defined')
+         | map(attribute='agent_key_tenant') | list }}
+    lists: [groups]
+  delegate_to: "{{ agent_enroller }}"
+  run_once: true
+  register: agent_key_groups
+  when: agent_key_owner.kind == 'group' and agent_answers | length > 0
 
 - name: Provide the key that the cluster knows, or a first one
   vars:
-    agent_known_key: "{{ agent_key_owners.stdout | default('[]') | wgmap.rollout.known_key(agent_key_owner) }}"
+    agent_key_owners: "{{ agent_key_gateways.stdout | default(agent_key_groups.groups) | default('[]') }}"
+    agent_known_key: "{{ agent_key_owners | wgmap.rollout.known_key(agent_key_owner) }}"
   block:
     - name: Stop if the key's file is missing
       ansible.builtin.fail:

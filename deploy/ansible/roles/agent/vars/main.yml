@@ -9,9 +9,9 @@ agent_record_file: "{{ lookup('wgmap.rollout.operator_file', 'deployed.json') }}
 agent_record_on_server: /etc/wgmap/deployed.json
 
 # The cluster as compare.yml has read it, merged with the inventory of the hosts that have not failed.
-agent_tenants: "{{ agent_listed.results[0].stdout | default('[]') }}"
-agent_peers: "{{ agent_listed.results[1].stdout | default('[]') }}"
-agent_groups: "{{ agent_listed.results[2].stdout | default('[]') }}"
+agent_tenants: "{{ agent_listed.tenants | default('[]') }}"
+agent_peers: "{{ agent_listed.hosts | default('[]') }}"
+agent_groups: "{{ agent_listed.groups | default('[]') }}"
 agent_cluster:
   tenants: "{{ agent_tenants | from_json }}"
   peers: "{{ agent_peers | from_json }}"

@@ -8,10 +8,9 @@
   ansible.builtin.set_fact:
     shared_gateway_subject: seat {{ shared_gateway_name }}/{{ shared_gateway_seat }}
 
-- name: List the gateways and the tokens
+- name: List the gateways, with the tokens of their seats
   ansible.builtin.command:
-    argv: [wgmap, --json, "{{ item }}", list]
-  loop: [gateway, token]
+    argv: [wgmap, --json, gateway, list]
   delegate_to: "{{ shared_gateway_enroller }}"
   run_once: true
   register: shared_gateway_listed
@@ -20,10 +19,10 @@
 - name: Enrol the machine
   vars:
     shared_gateway_rows: >-
-      {{ shared_gateway_listed.results[0].stdout | from_json | selectattr('name', 'equalto', shared_gateway_name) }}
+      {{ shared_gateway_listed.stdout | from_json | selectattr('name', 'equalto', shared_gateway_name) }}
     shared_gateway_seat_tokens: >-
-      {{ shared_gateway_listed.results[1].stdout | from_json | selectattr('gateway', 'equalto', shared_gateway_name)
-         | selectattr('seat', 'equalto', shared_gateway_seat | int) | map(attribute='name') | list }}
+      {{ shared_gateway_rows | map(attribute='seats') | flatten
+         | selectattr('seat', 'equalto', shared_gateway_seat | int) | map(attribute='token') | select | list }}
     shared_gateway_has_token: "{{ 'tenants.token' in common_machine.files }}"
   block:
     - name: Stop at a machine whose token was revoked
