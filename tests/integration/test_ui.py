@@ -20,6 +20,7 @@ from wgmap.protocol import joining
 from wgmap.wg.keys import PrivateKey
 from wgmap_cluster.cli.main import main as wgmap
 from wgmap_cluster.state.rows import Role
+from wgmap_cluster.state.state import SMALL_CLUSTER_TENANTS
 
 MANY = 100_000
 REPOSITORY = Path(__file__).parents[2]
@@ -32,6 +33,12 @@ return performance.getEntriesByType("resource")
 """
 REQUESTED_PATHS = """
 return performance.getEntriesByType("resource").map((entry) => new URL(entry.name).pathname);
+"""
+API_REQUESTS = """
+return performance.getEntriesByType("resource")
+  .map((entry) => new URL(entry.name))
+  .filter((url) => url.pathname.startsWith("/v1/"))
+  .map((url) => url.pathname + url.search);
 """
 EVENT_SUBJECTS = """
 return [...document.querySelectorAll(".timeline .detail b")].map((subject) => subject.textContent);
@@ -285,6 +292,82 @@ def test_a_thousand_tenants_are_searchable_and_the_url_keeps_the_filters(
 
         window.go("audit", search="enrol berlin")  # A thousand rows are newer.
         wait_for_count(window, "1 change")
+
+
+def add_customer(client: Client, number: int) -> None:
+    """Add the tenant customer-NUMBER with a token, an invitation, and a gateway called edge."""
+    tenant = f"customer-{number}"
+    client.change("POST", "/v1/tenants", {"name": tenant})
+    client.change("POST", "/v1/tokens", {"name": tenant, "tenant": tenant, "role": "read"})
+    client.change("POST", "/v1/invitations", {"name": f"router-{number}", "tenant": tenant})
+    group = {"name": "edge", "prefixes": ["10.66.128.0/24"], "address": "192.0.2.100"}
+    gateway_key = str(PrivateKey.generate().public)
+    client.change("POST", "/v1/groups", group | {"tenant": tenant, "gateway_key": gateway_key})
+
+
+def tour(window: Browser, customers: int) -> None:
+    """Open each view and each dialog that adds something, and search the tokens and invitations."""
+    shown = {"fleet": ".figures", "rules": "h1", "contacts": "h1", "cluster": ".servers"}
+    buttons = {
+        "tenants": ["#add-tenant"],
+        "peers": ["#add-group", "#add-device"],
+        "invitations": ["#invite"],
+        "tokens": ["#add-token"],
+    }
+    for view in [*STAFF_VIEWS, "tokens"]:
+        window.go(view)
+        window.wait_for(shown.get(view, "tbody tr"))
+        for button in buttons.get(view, []):
+            window.click(button)
+            window.wait_for("dialog[open] #submit")
+            window.keys(ESCAPE)
+            window.wait_for_no("dialog[open]")
+    window.go("tokens", search=f"customer-{customers}")
+    wait_for_rows(window, f"customer-{customers}")
+    window.go("tokens", tenant="customer-7")
+    wait_for_rows(window, "customer-7")
+    window.go("invitations")
+    wait_for_count(window, f"{customers} invitations")
+    window.go("invitations", search=f"router-{customers}")
+    wait_for_count(window, "1 invitation")
+    window.go("fleet", tenant="customer-7")
+    window.wait_for("#billable")
+
+
+def test_no_view_or_dialog_of_a_large_cluster_loads_all_tenants(
+    window: Browser, tmp_path: Path
+) -> None:
+    client = Client(tmp_path / "admin.sock")
+    customers = SMALL_CLUSTER_TENANTS + 1
+    with opened(window, tmp_path, 0, "--admin", refusals=(404,)):
+        for number in range(1, customers):
+            add_customer(client, number)
+        window.reload()
+        window.go("peers")
+        window.click("#add-device")  # The largest small cluster still has all gateways in one menu.
+        window.choose("#gateway", f"edge in customer-{SMALL_CLUSTER_TENANTS}")
+
+        add_customer(client, customers)
+        window.reload()
+        window.run("performance.setResourceTimingBufferSize(100000)")
+        tour(window, customers)
+        window.go("peers")
+        window.click("#add-device")
+        window.type("#into", "nobody\ue007")
+        window.says("dialog", "no tenant nobody")
+        window.fill("#into", "customer-7\ue007")
+        window.type("#name", "phone\ue007")
+        window.says("#file", "Address = 10.66.128.2/32")
+        assert client.get("/v1/peers/phone")["tenant"] == "customer-7"
+
+        # The recent events have a fixed limit too, but it is above this number of tenants.
+        requests = set(window.run(API_REQUESTS)) - {"/v1/events?hide_managed=1"}
+        assert {"/v1/tokens", "/v1/invitations", "/v1/groups"} <= {
+            urlsplit(request).path for request in requests
+        }
+        for request in requests - {"/v1/devices", "/v1/events?follow=1&hide_managed=1"}:
+            response = b"".join(client.receive(request))
+            assert len(set(re.findall(rb"customer-\d+", response))) <= 200, request
 
 
 def test_tenants_groups_and_tokens_are_created_and_all_views_agree_on_the_peer_count(

@@ -8,6 +8,7 @@ import { ask, closed, field, outcome, tell, textInput } from "./dialogs.js";
 import { draw, make, select, splitWords } from "./dom.js";
 import * as session from "./session.js";
 import { isInSignedTenant, signingAdvice, unlessSigned } from "./signing.js";
+import { tenantField } from "./tenant_input.js";
 import { encode } from "./uqr.js";
 
 const QUIET_ZONE = 4; // modules around a QR code (ISO/IEC 18004)
@@ -27,10 +28,9 @@ export function addDeviceButton() {
 }
 
 // Return the groups that take devices, and the shared gateways that await a tenant's first device. If the servers choose
-// that gateway, its name is null.
-async function findGateways() {
-  const chosen = session.chosen();
-  const groups = await get(`/v1/groups?${session.query()}`);
+// that gateway, its name is null. `chosen` is a tenant's name, or null for all tenants of a small cluster.
+async function findGateways(chosen) {
+  const groups = await get(`/v1/groups?${new URLSearchParams(chosen === null ? {} : { tenant: chosen })}`);
   const tenants = chosen === null ? await get("/v1/tenants") : [await get(tenantPath(chosen))];
   const present = groups.filter((group) => group.gateway_key && group.state !== "revoked");
   const served = new Set(present.map((group) => group.tenant));
@@ -39,14 +39,29 @@ async function findGateways() {
 }
 
 async function add() {
-  const gateways = await findGateways().catch((error) => error);
+  const chosen = session.chosen();
+  if (chosen === null && session.seesMany) return askForTenant();
+  const gateways = await findGateways(chosen).catch((error) => error);
   if (gateways instanceof Error) return tell("Add a device", outcome("bad", gateways.message));
+  askForDevice(gateways, chosen);
+}
+
+// The gateways of a large cluster's tenants fit no menu, so the tenant is chosen first.
+function askForTenant() {
+  const tenant = tenantField();
+  const submit = async () => askForDevice(await findGateways(tenant.value()), tenant.value());
+  ask({ title: "Add a device", parts: [tenant.element], verb: "Next", submit });
+}
+
+// Show the form for a new device. `gateways` is the result of findGateways for `chosen`.
+function askForDevice(gateways, chosen) {
   if (!gateways.length) {
     return tell("Add a device", make("p", {}, "Devices connect through a gateway, and there is none. Choose “Add group”, and give that a gateway's key."));
   }
   // With several tenants there is no default: a device in the wrong one would reach that tenant's hosts.
-  const hasTenants = session.chosen() === null && session.seesSeveral;
-  const choices = gateways.map(({ name, tenant }, index) => [index, (name ?? "shared gateway") + (hasTenants ? ` in ${tenant}` : "")]);
+  const hasTenants = chosen === null && session.seesSeveral;
+  const namesTenant = session.chosen() === null && session.seesSeveral;
+  const choices = gateways.map(({ name, tenant }, index) => [index, (name ?? "shared gateway") + (namesTenant ? ` in ${tenant}` : "")]);
   const gateway = select({ id: "gateway", required: true }, hasTenants || gateways.length > 1 ? [["", "Choose…"], ...choices] : choices);
   const name = textInput("name", { required: true });
   const description = textInput("description", { placeholder: "Ada's phone", dir: "auto" });

@@ -35,7 +35,14 @@ export class Invitations extends List {
     return row.id;
   }
 
-  async fetchRows(_limit, signal) {
+  path(limit) {
+    return `/v1/invitations?${new URLSearchParams({ limit, ...this.wanted() })}`;
+  }
+
+  // The API's pages are in the order of the IDs. A list that can be loaded whole is sorted here instead: the open
+  // invitations first, and the newest first among them.
+  async fetchRows(limit, signal) {
+    if (session.chosen() === null && session.seesMany) return super.fetchRows(limit, signal);
     const all = await get(`/v1/invitations?${session.query()}`, { signal });
     const rows = all.filter((row) => this.matches(row.id, row.name, row.description, row.last, ...row.tags)).reverse();
     rows.sort((a, b) => (b.state === "open") - (a.state === "open"));

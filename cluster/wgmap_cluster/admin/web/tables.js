@@ -157,7 +157,7 @@ export class List {
     return tableRow(this.columns, row, this.key(row), this.open && (() => this.open(row)));
   }
 
-  // Return whether one of these texts has the search text, for lists that the API cannot search.
+  // Return whether one of these texts has the search text, for a list that was loaded whole.
   matches(...texts) {
     return texts.join(" ").toLowerCase().includes(this.input.value.trim().toLowerCase());
   }

@@ -1,6 +1,6 @@
 // The list of API tokens, and the dialogs that create and revoke one. All of it needs the role admin.
 
-import { change, get } from "./api.js";
+import { change } from "./api.js";
 import { ask, confirmations, field, outcome, secretText, tell, textInput } from "./dialogs.js";
 import { chip, make, relativeTime, select } from "./dom.js";
 import * as session from "./session.js";
@@ -31,10 +31,8 @@ export class Tokens extends List {
     return row.name;
   }
 
-  async fetchRows(_limit, signal) {
-    const all = await get("/v1/tokens", { signal });
-    const rows = all.filter((row) => session.includes(row.tenant) && this.matches(row.name, row.tenant, row.role));
-    return { rows, total: rows.length, next: null };
+  path(limit) {
+    return `/v1/tokens?${session.query({ limit, ...this.wanted() })}`;
   }
 }
 
