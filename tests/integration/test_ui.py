@@ -299,7 +299,8 @@ def add_customer(client: Client, number: int) -> None:
     tenant = f"customer-{number}"
     client.change("POST", "/v1/tenants", {"name": tenant})
     client.change("POST", "/v1/tokens", {"name": tenant, "tenant": tenant, "role": "read"})
-    client.change("POST", "/v1/invitations", {"name": f"router-{number}", "tenant": tenant})
+    invitation = {"name": "router", "tenant": tenant, "tags": [f"site-{number}"]}
+    client.change("POST", "/v1/invitations", invitation)
     group = {"name": "edge", "prefixes": ["10.66.128.0/24"], "address": "192.0.2.100"}
     gateway_key = str(PrivateKey.generate().public)
     client.change("POST", "/v1/groups", group | {"tenant": tenant, "gateway_key": gateway_key})
@@ -324,11 +325,13 @@ def tour(window: Browser, customers: int) -> None:
             window.wait_for_no("dialog[open]")
     window.go("tokens", search=f"customer-{customers}")
     wait_for_rows(window, f"customer-{customers}")
+    window.go("tokens", search="read")  # a role
+    wait_for_count(window, f"{customers + 1} tokens")  # The server starts with one for each role.
     window.go("tokens", tenant="customer-7")
     wait_for_rows(window, "customer-7")
     window.go("invitations")
     wait_for_count(window, f"{customers} invitations")
-    window.go("invitations", search=f"router-{customers}")
+    window.go("invitations", search=f"site-{customers}")
     wait_for_count(window, "1 invitation")
     window.go("fleet", tenant="customer-7")
     window.wait_for("#billable")
@@ -365,7 +368,10 @@ def test_no_view_or_dialog_of_a_large_cluster_loads_all_tenants(
         assert {"/v1/tokens", "/v1/invitations", "/v1/groups"} <= {
             urlsplit(request).path for request in requests
         }
-        for request in requests - {"/v1/devices", "/v1/events?follow=1&hide_managed=1"}:
+        # A POST, a stream and a refused request cannot be read again.
+        requests -= {"/v1/devices", "/v1/events?follow=1&hide_managed=1"}
+        requests -= {"/v1/groups?tenant=nobody"}
+        for request in requests:
             response = b"".join(client.receive(request))
             assert len(set(re.findall(rb"customer-\d+", response))) <= 200, request
 

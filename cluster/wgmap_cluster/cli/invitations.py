@@ -80,7 +80,7 @@ def invitation() -> None:
 
 @invitation.command("list")
 @tenant_filter
-@search_option("an ID, a name, a tenant or a person")
+@search_option("an ID, name, description, tag, tenant, person or last host")
 @page_options
 @with_client
 def list_invitations(client: Client, **options: Any) -> Report:

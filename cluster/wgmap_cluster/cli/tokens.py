@@ -66,7 +66,7 @@ def create_token(client: Client, **options: Any) -> Report:
 
 @token.command("list")
 @tenant_filter
-@search_option("the name of a token or of its tenant")
+@search_option("a token's name, tenant or role")
 @page_options
 @with_client
 def list_tokens(client: Client, **options: Any) -> Report:

@@ -39,7 +39,11 @@ NameTemplate = Annotated[
 ValidField = Annotated[int, Field(strict=True), validity(MAX_VALID_DAYS)]
 PersonName = Annotated[str, Field(min_length=1, description="The name, in upper or lower case.")]
 Search = Annotated[
-    str, Field(max_length=100, description="A part of an ID, a name, a tenant or a person.")
+    str,
+    Field(
+        max_length=100,
+        description="A part of an ID, name, description, tag, tenant, person or last host.",
+    ),
 ]
 _RANDOM = secrets.SystemRandom()
 _STATES = {Reason.WITHDRAWN: "withdrawn", Reason.USED: "used", Reason.EXPIRED: "expired"}
@@ -187,7 +191,8 @@ class Invitations:
             return Page(map(self._view, visible), len(visible))
 
         def matches(row: rows.Invitation) -> bool:
-            texts = row.id, row.name, state.tenant_label(row.tenant), row.person
+            names = row.id, row.name, state.tenant_label(row.tenant), row.person, row.last
+            texts = *names, row.spec.description, *row.spec.tags
             return any(wanted in text.casefold() for text in texts)
 
         found, total = await scan(visible, matches, by_id, after)

@@ -43,7 +43,7 @@ TokenName: TypeAlias = Annotated[
     str, AfterValidator(_check_name), Field(json_schema_extra={"pattern": f"^{_NAME_PATTERN}$"})
 ]
 Search: TypeAlias = Annotated[
-    str, Field(max_length=100, description="A part of the name of a token or of its tenant.")
+    str, Field(max_length=100, description="A part of a token's name, tenant or role.")
 ]
 KeepsInvitations: TypeAlias = Annotated[
     bool, Field(description="Do not withdraw the invitations that were made with the token.")
@@ -140,7 +140,7 @@ class Tokens:
 
         def matches(token: Token) -> bool:
             label = "" if token.tenant is None else state.tenant_label(token.tenant)
-            return wanted in token.name.lower() or wanted in label.lower()
+            return any(wanted in text.lower() for text in (token.name, label, token.role.name))
 
         if selected is not None:
             own = [state.tokens[name] for name in state.tenant_index.keys(selected, "token")]
