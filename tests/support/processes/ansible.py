@@ -90,7 +90,7 @@ def real_server(directory: Path, socket: Path, *modules: str) -> dict[str, Any]:
 
     It runs ``modules``, and those through which the roles ask a cluster.
     """
-    wgmap = f'exec {Path(sys.executable).with_name("wgmap")} "$@"'
+    wgmap = f'exec {Path(sys.executable).with_name("wgmap")} --socket {socket} "$@"'
     modules = ("command", "tenants", *modules)
     host = fake_host(directory, programs={"wgmap": wgmap}, modules=modules)
     python = host["ansible_python_interpreter"]
