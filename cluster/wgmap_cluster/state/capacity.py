@@ -47,7 +47,8 @@ def admit(state: State, cluster: Cluster, *, tenants: int = 0, tokens: int = 0) 
             f"more than {MAX_TENANTS_ON_ETCD:,} tenants could fill the quota of etcd; delete those"
             " that are unused, or restore a backup on the embedded log (docs/reference/etcd.md)",
         )
-    if tokens and all_tokens > MAX_TOKENS:
+    # A restore adds a backup's tokens to the new cluster's own, and none can be revoked meanwhile.
+    if tokens and all_tokens > MAX_TOKENS and not cluster.restoring:
         advice = "revoke the expired ones"
         raise RefusedError(Reason.LIMIT, f"more than {MAX_TOKENS:,} tokens; {advice}")
     if all_tenants > VERSION_1_TENANTS or all_tokens > VERSION_1_TOKENS:

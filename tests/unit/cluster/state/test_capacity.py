@@ -91,6 +91,20 @@ def test_the_restore_of_a_large_backup_needs_all_servers(
     assert driver.machine.state.cluster.is_extended
 
 
+def test_a_backup_with_the_most_tokens_is_restored_beside_the_new_clusters_own(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(capacity, "MAX_TOKENS", 3)
+    driver = Driver()
+    driver.done(add("token", "for-the-restore"))
+    driver.done(commands.RestoreBegin(key(1), driver.machine.state.cluster.control_prefix, ORIGIN))
+    [chunk] = pack(tokens(3), 1000)
+    driver.done(commands.RestoreRows(key(1), 1, chunk))
+    driver.done(commands.RestoreEnd(key(1), 1, "", ORIGIN))
+    assert len(driver.machine.state.tokens) == 4
+    assert driver.refused(add("token", "beyond")) is Reason.LIMIT
+
+
 def test_the_version_of_a_registration_is_found_without_visiting_its_parts() -> None:
     prefixes = [f"10.66.0.{host}/32" for host in range(1, 21)]
     driver = Driver()
