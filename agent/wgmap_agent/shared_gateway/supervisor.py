@@ -26,7 +26,7 @@ from wgmap.clock import now
 from wgmap.daemon.log import Logger
 from wgmap.daemon.signals import on_shutdown_signal
 from wgmap.daemon.systemd import notify
-from wgmap.errors import ConfigError, ConflictError, WgmapError
+from wgmap.errors import ConfigError, ConflictError, TooFastError, UnavailableError, WgmapError
 from wgmap.files import replace_file
 from wgmap.net.errors import named_errors
 from wgmap.net.iproute import Network
@@ -58,6 +58,7 @@ from wgmap_agent.shared_gateway.usage import GatewayUsage
 INTERVAL_S = 1.0
 SURVEY_S = 10.0  # between two looks at the machine's addresses, networks and units
 REPORT_GAP_S = 3.0  # at least, between two reports
+LAST_REPORT_S = 10.0  # for repeating a report at the stop; systemd waits 15 s
 THREADS = 16  # Silent servers and slow tenants can block about half of them.
 LIST_FILE = "list.json"  # the last list, for a restart while no server answers
 
@@ -116,6 +117,29 @@ def remove_all(config: TenantsConfig) -> None:
             slots.remove(slot)
         table.remove()
         shutil.rmtree(config.directory)
+
+
+async def report_remaining(
+    usage: GatewayUsage,
+    report: Callable[[dict[str, TenantBytes]], Awaitable[None]],
+    *,
+    is_large: bool,
+) -> None:
+    """Send the last reports of a stopping machine, one for each epoch. Raises WgmapError.
+
+    A reboot would lose the counters. In a large cluster they hold minutes of traffic, so a report
+    that fails, as during the servers' election, is repeated for up to LAST_REPORT_S.
+    """
+    deadline = now() + LAST_REPORT_S
+    while True:
+        try:
+            await report(usage.remaining())
+        except (UnavailableError, TooFastError):
+            if not is_large or now() >= deadline:
+                raise
+            await asyncio.sleep(INTERVAL_S)
+        if not usage.remaining():
+            return
 
 
 def _make_launcher(config: TenantsConfig) -> Launcher:
@@ -182,9 +206,7 @@ class Supervisor:
             await self._table.repair_before_stop()
             with suppress(WgmapError):
                 self._usage.on_sample(now(), self._table.read_counters())
-                await self._report(self._usage.remaining())
-                while counters := self._usage.remaining():  # A tenant may have several epochs.
-                    await self._report(counters)
+                await report_remaining(self._usage, self._report, is_large=self._is_large)
             await self._table.repair_before_stop()
 
     async def _repeat(
@@ -355,6 +377,10 @@ class Supervisor:
 
     # Reports
 
+    @property
+    def _is_large(self) -> bool:
+        return self._listed is not None and self._listed.is_large
+
     def _tenant_problems(self) -> Iterator[tuple[ListedTenant, str]]:
         """Yield each listed tenant, with the reason why it is not served or an empty string."""
         planned = {each.id for each in self._plan.listed.tenants} if self._plan else set()
@@ -372,8 +398,7 @@ class Supervisor:
         has_news = self._usage.ended() or self._make_report() != self._reported
         if now() >= self._counted_at + REPORT_INTERVAL_S:
             self._usage.on_sample(now(), self._table.read_counters())
-            is_large = self._listed is not None and self._listed.is_large
-            await self._report(self._usage.due(now(), is_large=is_large))
+            await self._report(self._usage.due(now(), is_large=self._is_large))
             self._counted_at = now()
         elif has_news and now() >= self._reported_at + REPORT_GAP_S:
             # All counters would make a large entry in the servers' log.

@@ -55,6 +55,7 @@ from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import Tenant
 from wgmap_cluster.state.state import SMALL_CLUSTER_TENANTS
 from wgmap_cluster.stream.messages import SOCKET_NAME, Frame, ResponderNote
+from wgmap_cluster.stream.proposer import MAX_ATTEMPTS
 
 CONFIG = """
 [server]
@@ -134,6 +135,32 @@ async def test_relayed_bytes_are_committed_at_a_suspension_and_all_before_the_st
         await eventually(lambda: not whole.replica.note().owes_usage)
         assert waiting[0] in state.usage
     assert [state.usage[number].totals.relay_in for number in numbers] == [10] * len(numbers)
+
+
+async def test_a_large_clusters_last_relayed_bytes_outlast_an_election_during_the_stop(
+    whole: Whole, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    numbers = [TenantId(number) for number in range(1, SMALL_CLUSTER_TENANTS + 2)]
+    samples = 0
+
+    async def read_counters(_key: bytes) -> dict[TenantId, int]:
+        nonlocal samples
+        samples += 1
+        if samples == 1:
+            return {}
+        whole.log.deaths = [False] * MAX_ATTEMPTS + [True] * MAX_ATTEMPTS
+        return dict.fromkeys(numbers, 10)
+
+    monkeypatch.setattr(module, "read_relay_usage", read_counters)
+    monkeypatch.setattr(module, "LAST_USAGE_RETRY_S", 0.01)
+    tunnels = ControlPeers(whole.device.open, whole.machine, whole.directory / "endpoints")
+    tunnels.relay_key = PublicKey(key(1))
+    whole.replica = Replica(whole.config, whole.machine, whole.log, whole.log, tunnels)
+    whole.before(bootstrap(), *map(set_tenant, numbers))
+    async with whole.running():
+        await eventually(lambda: samples)
+    billed = [row.totals.relay_in for row in whole.machine.state.usage.values()]
+    assert billed == [10] * len(numbers)
 
 
 async def test_the_leader_promotes_every_server_in_the_table_to_a_raft_voter(whole: Whole) -> None:
