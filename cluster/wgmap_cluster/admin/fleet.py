@@ -417,13 +417,15 @@ class Fleet:
 
     def _troubles(self, tenant: TenantId, pool: PoolUsage) -> Iterator[tuple[Trouble, Urgency]]:
         state = self._machine.state
-        if times := self._last_seen.get(tenant):
+        times = self._last_seen.get(tenant)
+        if times:
             # Those that can raise an alert come first, and of them the latest. Otherwise hosts that
             # were switched off long ago would hide a new outage.
             outage_s = self.outage_time(tenant)
             yield "hosts_offline", (1, -times[-1]) if outage_s is None else (0, -outage_s)
         if self.count(UNHELD, tenant):
-            yield "group_unheld", ()
+            # Likewise: a group loses its holder when a host goes offline, and many never had one.
+            yield "group_unheld", (-times[-1] if times else 0,)
         if pool.is_low:
             yield "pool_low", (pool.free,)
         if state.signed_counts[tenant] and state.unsigned_count(tenant):

@@ -417,11 +417,12 @@ def fetch_peers(client: Client, filters: dict[str, Any], page_size: int) -> "Ite
     """Yield the peers that match. Each page is fetched when it is needed."""
     query = filters | {"limit": page_size}
     while True:
-        page = client.get("/v1/peers", query)
-        yield from page
-        if len(page) < page_size:
+        page = client.get_page("/v1/peers", query)
+        yield from page.rows
+        if len(page.rows) < page_size:
             return
-        query["after"] = _cursor(page[-1])
+        # The server's cursor outlives the tenant's name, but a proxy may drop its header.
+        query["after"] = page.after or _cursor(page.rows[-1])
 
 
 def _cursor(view: "PeerView") -> str:

@@ -46,6 +46,17 @@ class Caller(NamedTuple):
         """
         return self.select_tenant(state, given) or DEFAULT_TENANT
 
+    def cursor_tenant(self, state: State, given: str) -> TenantId:
+        """Return the tenant's number in a paging cursor. Raises NotFoundError for an unknown name.
+
+        The server's own cursors have the number, because between two pages a tenant can be renamed
+        or deleted, and another can take its name. A number is only a position in the list's order:
+        it is not looked up, so it tells nothing about other tenants.
+        """
+        if given.isascii() and given.isdigit():
+            return TenantId(int(given))
+        return self.find_tenant(state, given)
+
     def find_peer(
         self, state: State, name: str, given: int | str | None, kind: PeerKind | None = None
     ) -> Peer:

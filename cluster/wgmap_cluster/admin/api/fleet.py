@@ -121,7 +121,8 @@ class FleetSummary:
         fleet = self._fleet
         fleet.step(tenant)
         warnings = list(self._gateway_warnings() if tenant is None else self._outage_of(tenant))
-        tenants = fleet.tenants.worst("group_unheld", MAX_WARNINGS) if tenant is None else [tenant]
+        worst = fleet.tenants.worst("group_unheld", MAX_WARNINGS)
+        tenants = sorted(worst) if tenant is None else [tenant]
         unheld = (group for each in tenants for group in fleet.first(UNHELD, each, MAX_WARNINGS))
         for group in round_robin(unheld, attrgetter("tenant"))[:MAX_WARNINGS]:
             what, fix = unheld_problem(self._machine.state, group)

@@ -6,7 +6,6 @@ Only agents change mappings, by registering, so this resource is read-only.
 import asyncio
 import ipaddress
 from collections.abc import Iterable, Iterator
-from itertools import islice
 from operator import itemgetter
 from typing import Annotated, TypeAlias
 
@@ -26,6 +25,7 @@ from wgmap_cluster.admin.api.paging import (
     Page,
     Search,
     SearchTerm,
+    cut_page,
     scan,
 )
 from wgmap_cluster.admin.api.route import Barrier, Route
@@ -170,9 +170,8 @@ class Mappings:
         )
         if not limit:
             return (mapping_view(row, state) for row in matching)
-        views = [mapping_view(row, state) for row in islice(matching, limit)]
-        cursor = f"{views[-1]['tenant']},{views[-1]['prefix']}" if next(matching, None) else None
-        return Page(views, total_of_all or total, cursor)
+        page, cursor = cut_page(matching, limit, _format_cursor)
+        return Page([mapping_view(row, state) for row in page], total_of_all or total, cursor)
 
     async def _of_next_tenants(self, first: TenantId, needed: int) -> Iterator[Mapping]:
         """Return the mappings of a tenant, and of as many later ones as have ``needed`` more."""
@@ -242,6 +241,11 @@ def _mappings_of(state: State, tenant: TenantId) -> Iterator[Mapping]:
         yield from [row for row in rows if row.tenant == tenant]
 
 
+def _format_cursor(last: Mapping) -> str:
+    """Return the paging cursor after a mapping."""
+    return f"{last.tenant},{prefix_from_bytes(last.prefix)}"
+
+
 def _parse_cursor(cursor: str, state: State, caller: Caller) -> Place:
     """Parse ``TENANT,PREFIX``; raises ConfigError or NotFoundError."""
     tenant, _, prefix = cursor.partition(",")
@@ -249,4 +253,4 @@ def _parse_cursor(cursor: str, state: State, caller: Caller) -> Place:
         packed = prefix_to_bytes(ipaddress.ip_network(prefix))
     except ValueError as error:
         raise ConfigError(f"after: {error}") from error
-    return caller.find_tenant(state, tenant), packed
+    return caller.cursor_tenant(state, tenant), packed

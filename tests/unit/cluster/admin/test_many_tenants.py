@@ -1,8 +1,10 @@
 """Status, lists and metrics of a large cluster: bounded, and without a cost for other tenants."""
 
+import asyncio
 import cProfile
 import pstats
 from collections.abc import AsyncIterator
+from itertools import islice
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -24,6 +26,7 @@ from wgmap_cluster.admin.http.server import AdminServer
 from wgmap_cluster.admin.rankings import ORDERS, TenantOrder
 from wgmap_cluster.admin.replica import ReplicaClient
 from wgmap_cluster.cli import paging
+from wgmap_cluster.cli.peers import fetch_peers
 from wgmap_cluster.state.commands import DeleteTenant, SetPresence, SuspendTenant
 from wgmap_cluster.state.rows import Presence
 from wgmap_cluster.state.state import SMALL_CLUSTER_TENANTS
@@ -245,3 +248,45 @@ async def test_a_list_without_pages_as_in_release_0_3_is_printed_whole(
 
     monkeypatch.setattr(Client, "get_page", refuse_limit)
     assert len((await wgmap(large, "token", "list")).out.splitlines()) == 1 + LARGE
+
+
+@pytest.mark.parametrize("path", ["/v1/peers", "/v1/mappings"])
+@pytest.mark.parametrize("is_name_reused", [False, True])
+async def test_a_page_follows_the_last_although_its_tenant_has_lost_its_name(
+    large: Cluster, path: str, is_name_reused: bool
+) -> None:
+    client = Client(large.socket)
+    expected = await asyncio.to_thread(client.get, path, {"limit": 8})
+    first = await asyncio.to_thread(client.get_page, path, {"limit": 4})
+    name = first.rows[-1]["tenant"]
+    await large.apply(set_tenant(int(name.removeprefix("customer-")), name="renamed"))
+    if is_name_reused:
+        await large.apply(set_tenant(LARGE + 1, name=name))
+    second = await asyncio.to_thread(client.get, path, {"limit": 4, "after": first.after})
+    assert second == expected[4:]
+
+
+async def test_the_command_lists_all_peers_although_a_tenant_is_deleted_between_pages(
+    large: Cluster,
+) -> None:
+    peers = fetch_peers(Client(large.socket), {}, 100)
+    first = await asyncio.to_thread(list, islice(peers, 100))
+    await large.apply(SuspendTenant(TenantId(100), True, ORIGIN))
+    await large.apply(DeleteTenant(TenantId(100), ORIGIN, with_peers=True))
+    listed = [
+        (view["name"], view["tenant"]) for view in first + await asyncio.to_thread(list, peers)
+    ]
+    assert listed[99] == ("host-1", "customer-100")
+    assert len(set(listed)) == len(listed) == 2 * LARGE - 1
+
+
+async def test_groups_that_have_long_had_no_holder_do_not_keep_a_new_outage_out_of_the_metrics(
+    large: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(metrics, "MAX_TROUBLED_TENANTS", 1)
+    for tenant in ("customer-1", "customer-2", "customer-3"):
+        await json_of(large, "group", "add", "lan", "--prefix=10.66.9.0/24", "--tenant", tenant)
+    for number, seen_s in ((2, 100), (3, 200)):
+        await large.apply(SetPresence((Presence(rows.peer_number(number, 1), False, seen_s),)))
+    await large.api.fleet.settle()
+    assert series(large)["groups_unheld"] == {"default": 0, "customer-3": 1}

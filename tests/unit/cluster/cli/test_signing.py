@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from support.builders import state_machine
 from support.builders.admin_cluster import Cluster, Ended, serving, wgmap
-from wgmap.cli.api_client import Client
+from wgmap.cli.api_client import Client, ListPage
 from wgmap.errors import ConflictError, UnavailableError
 from wgmap.identifiers import DEFAULT_TENANT
 from wgmap.protocol import joining, trust
@@ -122,13 +122,15 @@ def lie(monkeypatch: pytest.MonkeyPatch, falsify: Callable[[dict[str, Any]], obj
     def falsified(request: Callable[..., Any]) -> Callable[..., Any]:
         def answer(*arguments: Any) -> Any:
             result = request(*arguments)
-            for view in result if isinstance(result, list) else [result]:
+            body = result.rows if isinstance(result, ListPage) else result
+            for view in body if isinstance(body, list) else [body]:
                 falsify(view)
             return result
 
         return answer
 
     monkeypatch.setattr(Client, "get", falsified(Client.get))
+    monkeypatch.setattr(Client, "get_page", falsified(Client.get_page))
     monkeypatch.setattr(Client, "change", falsified(Client.change))
 
 
