@@ -251,8 +251,6 @@ def _fleet_pages() -> str:
 
 def _customers() -> str:
     results = _Results("customers", "answers/")
-    if not results.cases:
-        return "No results are published yet.\n"
     timed = ("status", "first page", "page of tenants", "page by free addresses", "metrics")
     rows = (
         (
@@ -264,6 +262,14 @@ def _customers() -> str:
     )
     plot = "![The time for each answer, against the number of tenants](../pictures/customers.png)"
     return f"{results.table(('cluster', *timed, 'lines of metrics'), rows)}\n{plot}\n"
+
+
+def _customers_memory() -> str:
+    results = _Results("customers", "memory/")
+    metric = "memory of a tenant"
+    cases = (case for case in results.cases if case != "limit")
+    rows = ((case, f"{results.median(case, metric):.0f} KB") for case in cases)
+    return results.table(("when", metric), rows)
 
 
 def _validation() -> str:
@@ -721,6 +727,7 @@ SECTIONS: dict[str, Callable[[], str]] = {
     "host-load": _host_load,
     "fleet-pages": _fleet_pages,
     "customers": _customers,
+    "customers-memory": _customers_memory,
     "validation": _validation,
     "engines": _engines,
     "large-cluster": _large_cluster,

@@ -11,7 +11,7 @@ from typing_extensions import TypedDict
 
 from wgmap.clock import now
 from wgmap.config import Section, explained
-from wgmap.errors import ChangedError, ConfigError
+from wgmap.errors import ChangedError, ConfigError, ConflictError
 from wgmap.identifiers import DEFAULT_TENANT, PeerNumber, TenantId
 from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.confirmations import Confirmations, ConfirmedView
@@ -397,8 +397,15 @@ class Tenants:
             seats = await self._wait_for_seats(self._machine.state.placement(number))
             if is_large:
                 await self._confirmations.wait_for_relay_usage()
-        while self._machine.state.tenant(number):
-            await self._execute(DeleteTenant(number, origin, with_peers))
+        try:
+            while self._machine.state.tenant(number):
+                await self._execute(DeleteTenant(number, origin, with_peers))
+        except ConflictError as error:
+            if with_peers or not suspends or row.suspended:
+                raise
+            # A peer was enrolled meanwhile. To resume might undo another operator's suspension.
+            advice = f"to keep it, run wgmap tenant resume {row.name}"
+            raise ConflictError(f"{error}. It is suspended now; {advice}") from error
         if not suspends:  # It was not suspended, so the machines learn of its end only now.
             seats = await self._wait_for_seats(placement)
         return {**view, "unconfirmed_hosts": hosts, "unconfirmed_seats": seats}

@@ -11,12 +11,12 @@ from msgspec.structs import replace
 
 from support.builders import groups
 from support.builders.admin_cluster import Cluster, json_of, serving, wgmap
-from support.builders.state_machine import ORIGIN
+from support.builders.state_machine import ORIGIN, enrol
 from support.calls import count_calls
 from support.fakes.contacts import Responders
 from support.waiting import eventually
 from wgmap.cli.api_client import Client
-from wgmap.errors import TooFastError
+from wgmap.errors import ConflictError, TooFastError
 from wgmap.identifiers import PeerNumber, TenantId
 from wgmap.protocol.shared_gateways import SeatReport, TenantBytes
 from wgmap.wg.keys import PrivateKey
@@ -136,16 +136,17 @@ async def test_device_usage_shows_the_newest_report_from_any_server(cluster: Clu
     ]
 
 
-def add_tenants(cluster: Cluster, count: int = SMALL_CLUSTER_TENANTS) -> list[str]:
-    """Add tenants behind acme, by default enough for a large cluster. Return their names."""
-    rows = [Tenant(TenantId(number), name=f"t{number}") for number in range(100, 100 + count)]
-    for row in rows:
-        cluster.machine.state.put(row)
-    return [row.name for row in rows]
+def add_tenants(cluster: Cluster, count: int = SMALL_CLUSTER_TENANTS) -> None:
+    """Put tenants behind acme into the tables, by default enough for a large cluster."""
+    for number in range(100, 100 + count):
+        cluster.machine.state.put(Tenant(TenantId(number), name=f"t{number}"))
 
 
 async def test_a_large_clusters_table_has_one_page_and_its_json_every_row(cluster: Cluster) -> None:
-    names = ["default", "acme", *add_tenants(cluster)]
+    names = ["default", "acme"]
+    for number in range(100, 100 + SMALL_CLUSTER_TENANTS):
+        names.append(f"t{number}")
+        await cluster.set_tenant(number, name=names[-1])
     assert [row["tenant"] for row in await json_of(cluster, "usage")] == names
     first = await wgmap(cluster, "usage")
     assert [line.split()[0] for line in first.out.splitlines()[1:]] == names[:100]
@@ -237,3 +238,20 @@ async def test_a_large_cluster_deletes_a_tenant_only_after_the_relays_have_repor
     await cluster.apply(RecordUsage("ms1", (Reading(TenantId(7), b"", Traffic(relay_in=5)),)))
     await deletion
     assert cluster.machine.state.audit_trail().last(1)[0].detail == "relay_in 5 bytes"
+
+
+async def test_a_deletion_that_a_new_peer_prevents_says_that_the_tenant_stays_suspended(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    add_tenants(cluster)
+    tenants = cluster.api.tenants
+    show_tenant = tenants.show_tenant
+
+    async def show_after_an_enrolment(tenant: int) -> object:
+        await cluster.apply(enrol("late", 1, "10.66.0.1/32", tenant=7))
+        return await show_tenant(tenant)
+
+    monkeypatch.setattr(tenants, "show_tenant", show_after_an_enrolment)
+    with pytest.raises(ConflictError, match=r"has peers.*suspended.*wgmap tenant resume acme"):
+        await tenants.delete_tenant("acme", ORIGIN)
+    assert cluster.machine.state.is_suspended(TenantId(7))
