@@ -83,16 +83,16 @@ def cut_off(lab: Lab) -> Iterator[None]:
 
 @contextmanager
 def missed_changes(lab: Lab) -> Iterator[None]:
-    """Commit thousands of changes that ms3 misses, so that it lags behind the log."""
+    """Commit thousands of changes that ms3 misses, so that it lags behind the log.
 
-    def change(number: int) -> None:
-        with suppress(UnavailableError):  # during an election
-            client.change("PATCH", "/v1/tenants/busy", {"max_mappings": number})
-
+    The changes are made one by one, because concurrent ones would share an entry of the log.
+    """
     client = Client(lab.file.server("ms1").admin_socket)
     client.change("POST", "/v1/tenants", {"name": "busy"})
-    with cut_off(lab), ThreadPoolExecutor(64) as pool:
-        list(pool.map(change, range(RaftSettings().retain_entries + 500)))
+    with cut_off(lab):
+        for number in range(RaftSettings().retain_entries + 500):
+            with suppress(UnavailableError):  # during an election
+                client.change("PATCH", "/v1/tenants/busy", {"max_mappings": number})
         yield
 
 

@@ -90,7 +90,7 @@ class Executor:
         self._log = log
         self._proposer = Proposer(server_name, log)
         self._quota = LogShare()
-        self._locks = WeakValueDictionary[int, asyncio.Lock]()  # by tenant
+        self._locks = WeakValueDictionary[TenantId, asyncio.Lock]()
 
     async def execute(self, command: Command) -> Done:
         """Check a command, submit it to the log if it changes rows, and wait until applied here.
