@@ -1,4 +1,4 @@
-"""What the dashboard's panels would show, by their queries to the Prometheus of a lab."""
+"""The content of the dashboard's panels, by their queries to the Prometheus of a lab."""
 
 from collections.abc import Iterator
 from functools import partial

@@ -379,7 +379,7 @@ def usage_family(state: State, tenants: Collection[TenantId]) -> Metric:
 def _presence_families(
     fleet: Fleet, state: State, labels: Mapping[TenantId, str]
 ) -> Iterator[Metric]:
-    """Yield what the alert on a tenant's offline hosts needs. ``labels`` has the tenants' names."""
+    """Yield the metrics for the alert on offline hosts. ``labels`` has the tenants' names."""
     tenants = [tenant for tenant in labels if fleet.count(HOSTS, tenant)]
     for name, facet in (("online", HOSTS_ONLINE), ("offline", HOSTS_OFFLINE)):
         counts = {labels[tenant]: fleet.count(facet, tenant) for tenant in tenants}

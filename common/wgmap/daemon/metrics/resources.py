@@ -14,14 +14,14 @@ _RESIDENT_PAGES = 21
 
 
 class Resources(NamedTuple):
-    """What one process uses, with its threads and without its children."""
+    """The CPU time and memory of one process, with its threads and without its children."""
 
     cpu_s: float  # in user and system mode, since the process started
     resident_bytes: int
 
 
 def measure(pid: int | Literal["self"]) -> Resources | None:
-    """Return what a process uses, or None if it has ended or /proc hides it."""
+    """Return the CPU time and memory of a process, or None if it has ended or /proc hides it."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
     except OSError:
