@@ -168,7 +168,8 @@ class GatewayHealth:
                 what += f"; if it runs, it still serves {former} suspended or deleted tenant(s)"
             token = token_of_seat(self._state, self._name, number)
             if token is None or has_expired(token, self._unix_time):
-                yield Problem(what, f"give {subject} a new token, because it has no valid one")
+                seat_name = f"seat {number} of gateway {self._name}"
+                yield Problem(what, f"give {seat_name} a new token, because it has no valid one")
             else:
                 yield Problem(
                     what, f"check that {subject} runs, reaches the API, and has its token"
