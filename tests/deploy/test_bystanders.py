@@ -236,8 +236,11 @@ class TestRuns:
         agents = {"a1": upgradable(control, "a1", "well", "well")}
         agents |= {name: upgradable(control, name, "ill", "cut off") for name in ("a2", "a3")}
         played = control.play(inventory(control, agents=agents), "upgrade", "--tags=agents")
-        assert upgraded(control) == ["a1", "a2"], played.output
-        assert "a2 became unreachable" in left_out(played)["a3"]
+        # Ansible runs the batches of faulty agents in the order in which its workers include them.
+        assert upgraded(control) in (["a1", "a2"], ["a1", "a3"]), played.output
+        cut_off = upgraded(control)[1]
+        [spared] = {"a2", "a3"} - {cut_off}
+        assert f"{cut_off} became unreachable" in left_out(played)[spared]
 
     def test_an_agent_that_was_faulty_before_does_not_stop_an_upgrade(
         self, control: ControlHost

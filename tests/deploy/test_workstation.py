@@ -29,7 +29,7 @@ from wgmap_cluster.listeners import self_signed
 pytestmark = [pytest.mark.slow, needs_ansible]
 COMMON = {"vars": {"common_overlay": ["10.66.0.0/16", "fd66::/64"], "common_firewall": False}}
 KEY = PrivateKey.generate()
-EDGE = {"name": "edge", "address": "192.0.2.100", "key": str(KEY.public)}
+EDGE = {"name": "edge", "address": "192.0.2.100", "key": str(KEY.public), "seats": []}
 # What a fake host answers to the modules that it does not run.
 ANSWER = MACHINE | {"stat": {"exists": False}}
 
