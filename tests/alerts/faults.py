@@ -278,8 +278,8 @@ def silent_gateway(lab: Lab) -> Iterator[None]:
 
 @contextmanager
 def started_behind_firewall(lab: Lab) -> Iterator[None]:
-    """Restart a2 while it cannot reach a map server."""
-    with blocked(lab, "a2", "ip saddr 192.0.2.1-192.0.2.3"):
+    """Restart a2 while it cannot reach a map server, by IPv4 or by IPv6."""
+    with blocked(lab, "a2", "meta iiftype ether meta l4proto udp"):
         with stopped(lab, "a2"):
             pass
         yield

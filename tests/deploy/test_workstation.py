@@ -53,7 +53,7 @@ esac"""
     return fake_host(directory, programs={"wgmap": wgmap}, result=ANSWER | {"server": state})
 
 
-def gateway_inventory(directory: Path, *known: dict[str, str], **answer: Any) -> dict[str, Any]:
+def gateway_inventory(directory: Path, *known: dict[str, Any], **answer: Any) -> dict[str, Any]:
     """Return an inventory with a gateway's machine, and two servers of which the first is off."""
     machine = fake_host(directory / "gw1", modules=(), result=ANSWER | answer)
     return {

@@ -26,14 +26,14 @@ from wgmap_chaos.lab.inventory import DeviceEntry, Inventory
 from wgmap_chaos.lab.locking import locked
 from wgmap_chaos.lab.netem import Counters, Quality, RelayControl
 from wgmap_chaos.lab.settings import etcd_cluster
-from wgmap_chaos.lab.topology import Engine, GroupOptions, Host, NatGroup, Topology
+from wgmap_chaos.lab.topology import Engine, GroupOptions, Host, NatGroup, Node, Topology
 from wgmap_chaos.lab.underlay import RELAY_NAME, Underlay
 from wgmap_chaos.lab.waiting import Deadline
 
 UP_TIMEOUT_S = 120.0
 EXTRA_HOST_S = 4.0  # added to the timeout for each host beyond DEFAULT_HOSTS
 DEFAULT_HOSTS = 7
-HostT = TypeVar("HostT", bound=Host)
+NodeT = TypeVar("NodeT", bound=Node)
 
 
 def up(  # noqa: PLR0913  # the options of `lab up`
@@ -155,7 +155,8 @@ def divert(directory: Path, source: str, target: str, extra_ms: float) -> None:
     if source == target:
         raise LabError(f"{source} sends nothing to itself")
     with _running(directory) as (topology, _, lock):
-        sender, receiver = _select(topology.hosts, (source, target))
+        hosts = (*topology.hosts, topology.etcd) if topology.etcd else topology.hosts
+        sender, receiver = _select(hosts, (source, target))
         Underlay(topology, lock).divert(sender, receiver, extra_ms)
 
 
@@ -283,7 +284,7 @@ def planned(directory: Path, lab: Inventory) -> Topology:
     return replace(topology, is_signed=lab.is_signed, signed_agents=lab.signed_agents)
 
 
-def _select(hosts: Iterable[HostT], names: Sequence[str]) -> list[HostT]:
+def _select(hosts: Iterable[NodeT], names: Sequence[str]) -> list[NodeT]:
     by_name = {host.name: host for host in hosts}
     for name in names:
         if name not in by_name:

@@ -182,7 +182,7 @@ class Underlay:
         except RelayError:
             return ()
 
-    def divert(self, source: Host, target: Host, extra_ms: float) -> None:
+    def divert(self, source: Node, target: Node, extra_ms: float) -> None:
         """Add delay from one host to another, on top of the common delay; 0 removes it.
 
         Hosts behind one NAT share the detour. Neighbour discovery is not delayed. Raises LabError.
