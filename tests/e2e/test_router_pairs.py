@@ -142,11 +142,13 @@ def lan_address(member: Agent) -> object:
 def test_traffic_follows_keepalived(pair: Lab, tmp_path: Path, delay_ms: float) -> None:
     pair.wgmap("group", "set", "pair", f"--address={LAN_ROUTER.ip}")
     route_lan_via(pair, LAN_ROUTER.ip)
+    wait_until(
+        lambda: all(group_status(pair, each).get("holds") is False for each in members(pair)),
+        "no member holds the group",
+    )
+    # A member's status shows its decision at once, but its kernel serves until the rules follow.
+    pair.settle()
     with pair.underlay(delay_ms=delay_ms), ExitStack() as stack:
-        wait_until(
-            lambda: all(group_status(pair, each).get("holds") is False for each in members(pair)),
-            "no member holds the group",
-        )
         assert first_reply_ms(pair.netns("a3"), SERVICE, 1.0) is None
         for member in members(pair):
             stack.enter_context(keepalived(member, tmp_path))
