@@ -7,9 +7,9 @@ from bench.runner import Benchmark, Run
 from bench.samples import LOST, Sample
 from bench.support.application import Application
 from bench.support.clients import simulated_clients
-from bench.support.clients.members import Member
 from bench.support.usage import Meter
 from wgmap.clock import now
+from wgmap_chaos.crowd.members import Member
 
 WINDOW = 64  # first contacts in progress
 PERIOD_S = 10.0  # between two packets to the same peer

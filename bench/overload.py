@@ -1,6 +1,6 @@
 """The work that one real server completes, from half to five times its capacity.
 
-Simulated agents without tunnels (``support.crowd``) offer changed registrations and first contacts,
+Hosts without tunnels (``support.population``) offer changed registrations and first contacts,
 and repeat them as real agents do. The responder gets only a part of a core, so that one process can
 overload it. Its capacity is the best rate that it reaches while the load rises in small steps.
 """
@@ -11,12 +11,12 @@ from statistics import median
 from bench.runner import Benchmark, Run
 from bench.samples import LOST, Sample, Target
 from bench.support.cpu_quota import cpu_quota
-from bench.support.crowd import TIMEOUT_S, Crowd
-from bench.support.crowd.load import CONTACTS, OFFERED, PROMPT_CONTACTS, REGISTRATIONS
-from bench.support.crowd.retries import SETTINGS
+from bench.support.population import TIMEOUT_S, Population
+from bench.support.population.load import CONTACTS, OFFERED, PROMPT_CONTACTS, REGISTRATIONS
 from bench.support.processes import Remote
 from bench.support.unprotected_server import child_pids, enrol, server_and_crowd
 from bench.support.usage import Meter
+from wgmap_agent.core.settings import Settings
 from wgmap_chaos.lab.errors import LabError
 
 HOSTS = 4_000
@@ -27,7 +27,7 @@ RATE_FACTOR = 1.25
 SEARCH_STEP_S = 2.0
 SATURATED = 0.75  # The search ends when less than this part of the offered rate is completed.
 RECOVERY_S = 8.0
-WARM_UP_S = SETTINGS.lookup_timeout_s  # Only then do the repeats have their full rate.
+WARM_UP_S = Settings().lookup_timeout_s  # Only then do the repeats have their full rate.
 SAMPLE_S = 3.0
 SAMPLES = 3
 MIN_PART_OF_BEST = 0.7
@@ -42,34 +42,34 @@ def measure(run: Run) -> Iterator[Sample]:
         pids = child_pids(supervisor)
         run.prioritize(pids=[crowd.pid, *pids.values()])
         enrol(crowd, server.admin_socket, size)
-        crowd.call(Crowd.boot_all)
-        crowd.call(Crowd.watch_return, TIMEOUT_S)
-        crowd.call(Crowd.settle)
-        crowd.call(Crowd.spread_timers)
+        crowd.call(Population.boot_all)
+        crowd.call(Population.watch_return, TIMEOUT_S)
+        crowd.call(Population.settle)
+        crowd.call(Population.spread_timers)
         with cpu_quota(pids["responder"], RESPONDER_SHARE):
             capacity = find_capacity(run, crowd)
         yield Sample("capacity", "rate", capacity, "per second")
         # The search ends in an overload, whose backlog must not reach into the first step.
-        crowd.call(Crowd.offer_at_rate, 0.0)
-        crowd.call(Crowd.watch_load, run.size(RECOVERY_S, short=0.1))
+        crowd.call(Population.offer_at_rate, 0.0)
+        crowd.call(Population.watch_load, run.size(RECOVERY_S, short=0.1))
         with cpu_quota(pids["responder"], RESPONDER_SHARE):
             costs_ms = []
             for load in LOADS:
-                crowd.call(Crowd.offer_at_rate, load * capacity)
+                crowd.call(Population.offer_at_rate, load * capacity)
                 samples = list(measure_step(run, f"{load:g} times", crowd, pids["responder"]))
                 costs_ms.append(median(each.value for each in samples if each.metric == COST))
                 yield from samples
             yield Sample("best", COST, min(1e3 / capacity, *costs_ms), "ms")
 
 
-def find_capacity(run: Run, crowd: Remote[Crowd]) -> float:
+def find_capacity(run: Run, crowd: Remote[Population]) -> float:
     """Raise the load until the server falls behind, and return its best rate. Raises LabError."""
     capacity = 0.0
     rate = FIRST_RATE
     steps_behind = 0
     while steps_behind < 2:  # One step may have met a stall of the machine.
-        crowd.call(Crowd.offer_at_rate, rate)
-        rates, _ = crowd.call(Crowd.watch_load, run.size(SEARCH_STEP_S, short=0.2))
+        crowd.call(Population.offer_at_rate, rate)
+        rates, _ = crowd.call(Population.watch_load, run.size(SEARCH_STEP_S, short=0.2))
         completed = rates[REGISTRATIONS] + rates[CONTACTS]
         capacity = max(capacity, completed)
         steps_behind = steps_behind + 1 if completed < SATURATED * rate else 0
@@ -79,12 +79,14 @@ def find_capacity(run: Run, crowd: Remote[Crowd]) -> float:
     return capacity
 
 
-def measure_step(run: Run, case: str, crowd: Remote[Crowd], responder: int) -> Iterator[Sample]:
+def measure_step(
+    run: Run, case: str, crowd: Remote[Population], responder: int
+) -> Iterator[Sample]:
     """Wait until the present load has its full effect, and measure the rates."""
-    crowd.call(Crowd.watch_load, run.size(WARM_UP_S, short=0.1))
+    crowd.call(Population.watch_load, run.size(WARM_UP_S, short=0.1))
     for _ in range(run.size(SAMPLES, short=1)):
         meter = Meter({"responder": [responder]})
-        rates, lag_s = crowd.call(Crowd.watch_load, run.size(SAMPLE_S, short=0.3))
+        rates, lag_s = crowd.call(Population.watch_load, run.size(SAMPLE_S, short=0.3))
         completed = rates[REGISTRATIONS] + rates[CONTACTS]
         yield Sample(case, "completed", completed, "operations per second")
         for name in (OFFERED, REGISTRATIONS, CONTACTS, PROMPT_CONTACTS):

@@ -1,6 +1,6 @@
 """One real map server with tens of thousands of control tunnels, or 100,000 peers without any.
 
-The agents are simulated (``support.crowd``), and share the machine with the server. They come all
+The agents are simulated (``support.population``), on the machine of the server. They come all
 at once: when they start for the first time, when they start again after a power cut, and when the
 server returns from a long outage. In between, some start from an orderly queue, whose rate is all
 that ``sizing.return_s`` knows of the machine.
@@ -19,7 +19,7 @@ from bench import sizing
 from bench.runner import Benchmark, Run
 from bench.samples import LOST, Sample, Target, quantile
 from bench.support.clients import create_host
-from bench.support.crowd import Crowd, Return
+from bench.support.population import Population, Return
 from bench.support.processes import Remote, remote
 from bench.support.unprotected_server import UnprotectedServer, child_pids, enrol, server_and_crowd
 from bench.support.usage import Meter
@@ -50,35 +50,37 @@ FLOW_RATE = 20.0  # packets per second between the real agents
 Pids: TypeAlias = Mapping[str, int | None]  # of a server's processes, by role
 
 
-def start_hosts(crowd: Remote[Crowd]) -> Return:
+def start_hosts(crowd: Remote[Population]) -> Return:
     """Start all agents at once, and wait until they are registered."""
-    crowd.call(Crowd.boot_all)
-    return crowd.call(Crowd.watch_return, RETURN_TIMEOUT_S)
+    crowd.call(Population.boot_all)
+    return crowd.call(Population.watch_return, RETURN_TIMEOUT_S)
 
 
-def measure_idle(crowd: Remote[Crowd], size: int, pids: Pids, seconds: float) -> Iterator[Sample]:
+def measure_idle(
+    crowd: Remote[Population], size: int, pids: Pids, seconds: float
+) -> Iterator[Sample]:
     """Measure a server's load from idle agents, which only renew, probe its liveness and rekey."""
     case = f"idle/{size:,} agents"
-    crowd.call(Crowd.spread_timers)
+    crowd.call(Population.spread_timers)
     meter = Meter({name: [pid] for name, pid in pids.items()})
-    received_bytes = crowd.call(Crowd.count_received_bytes, seconds)
+    received_bytes = crowd.call(Population.count_received_bytes, seconds)
     for name in pids:
         yield Sample(case, f"{name} load", meter.cpu_percent(name), "% of a core")
         yield Sample(case, f"{name} memory", meter.memory_mb(name), "MB")
     yield Sample(case, "outgoing traffic", 8 * received_bytes / seconds / 1e6, "Mbit/s")
 
 
-def measure_moves(crowd: Remote[Crowd], size: int, seconds: float) -> Iterator[Sample]:
+def measure_moves(crowd: Remote[Population], size: int, seconds: float) -> Iterator[Sample]:
     """Measure the time from a change of address, through the probe, to the acknowledgement."""
     case = f"move/{size:,} agents"
-    latencies = crowd.call(Crowd.move_in_turn, seconds)
+    latencies = crowd.call(Population.move_in_turn, seconds)
     yield Sample(case, "median latency", quantile(latencies, 0.5), "ms")
     yield Sample(case, "99th percentile", quantile(latencies, 0.99), "ms")
 
 
-def measure_model(run: Run, crowd: Remote[Crowd], size: int) -> Iterator[Sample]:
+def measure_model(run: Run, crowd: Remote[Population], size: int) -> Iterator[Sample]:
     """Measure the rate of queued agent starts, and yield the model's time for all to register."""
-    rate = crowd.call(Crowd.boot_in_queue, 0, run.size(QUEUED, short=size))
+    rate = crowd.call(Population.boot_in_queue, 0, run.size(QUEUED, short=size))
     yield Sample("queue", "rate", rate, "per second")
     yield Sample("model", "all registered", sizing.return_s(size, rate), "s")
 
@@ -109,7 +111,7 @@ def measure_tunnels(run: Run) -> Iterator[Sample]:
     with _lab_and_crowd(run) as (lab, crowd):
         [server] = lab.file.servers
         enrol(crowd, server.admin_socket, small)
-        crowd.call(Crowd.boot_in_queue, 0, small)
+        crowd.call(Population.boot_in_queue, 0, small)
         yield from measure_idle(crowd, small, _lab_pids(lab), run.size(15.0, short=0.3))
         yield from measure_moves(crowd, small, move_s)
         enrol(crowd, server.admin_socket, size)
@@ -121,7 +123,7 @@ def measure_tunnels(run: Run) -> Iterator[Sample]:
         asyncio.run(_save_endpoints(lab, size))
         yield from _beside_a_flow(lab, SERVER_RETURNS, partial(_reboot, run, lab, crowd))
         enrol(crowd, server.admin_socket, largest)
-        crowd.call(Crowd.boot_in_queue, size, largest)
+        crowd.call(Population.boot_in_queue, size, largest)
         yield from measure_idle(crowd, largest, _lab_pids(lab), run.size(20.0, short=0.3))
 
 
@@ -132,19 +134,19 @@ def measure_sizing(run: Run) -> Iterator[Sample]:
         started = 0
         for size in run.size((sizing.SMALL_RUN, sizing.LARGE_RUN), short=(10, 30)):
             enrol(crowd, server.admin_socket, size)
-            rate = crowd.call(Crowd.boot_in_queue, started, size)
+            rate = crowd.call(Population.boot_in_queue, started, size)
             started = size
-            crowd.call(Crowd.settle)
+            crowd.call(Population.settle)
             yield Sample(f"queue/{size:,} agents", "rate", rate, "per second")
             yield from measure_idle(crowd, size, _lab_pids(lab), run.size(20.0, short=0.3))
 
 
 @contextmanager
-def _lab_and_crowd(run: Run) -> Iterator[tuple[Lab, Remote[Crowd]]]:
+def _lab_and_crowd(run: Run) -> Iterator[tuple[Lab, Remote[Population]]]:
     """Provide a lab with one server and two real agents, and an empty set of simulated agents."""
     with run.lab(servers=1, agents=2) as lab:
         endpoint = client_host.server_endpoint(lab.file.servers[0])
-        create = partial(Crowd.with_tunnels, create_host(lab), endpoint, _cluster_key(lab))
+        create = partial(Population.with_tunnels, create_host(lab), endpoint, _cluster_key(lab))
         with remote(create) as crowd:
             run.prioritize(pids=[crowd.pid])
             yield lab, crowd
@@ -173,13 +175,13 @@ def _beside_a_flow(lab: Lab, case: str, action: Callable[[], Return]) -> Iterato
     yield from describe_return(case, course, _lab_pids(lab))
 
 
-def _reboot(run: Run, lab: Lab, crowd: Remote[Crowd]) -> Return:
+def _reboot(run: Run, lab: Lab, crowd: Remote[Population]) -> Return:
     """Switch the server off and on. The time counts from the start of its first process."""
     [name] = lab.server_names
     asyncio.run(power_off(lab, name))
-    crowd.call(Crowd.skip_outage)
+    crowd.call(Population.skip_outage)
     with ThreadPoolExecutor() as pool:
-        course = pool.submit(crowd.call, Crowd.watch_return, RETURN_TIMEOUT_S)
+        course = pool.submit(crowd.call, Population.watch_return, RETURN_TIMEOUT_S)
         start = pool.submit(lab.start_servers)
         # The supervisor's children inherit its priority.
         run.prioritize(pids=Deadline(30.0).wait(partial(lab.pids, name), lambda: f"{name} runs"))
@@ -221,9 +223,9 @@ def measure_peers(run: Run) -> Iterator[Sample]:
             yield from _start_twice(run, server, supervisor, crowd, size)
             yield from measure_idle(crowd, size, child_pids(supervisor), run.size(10.0, short=0.3))
             yield from measure_model(run, crowd, size)
-        crowd.call(Crowd.skip_outage)
+        crowd.call(Population.skip_outage)
         with server.running() as supervisor:
-            course = crowd.call(Crowd.watch_return, RETURN_TIMEOUT_S)
+            course = crowd.call(Population.watch_return, RETURN_TIMEOUT_S)
             yield from describe_return(SERVER_RETURNS, course, child_pids(supervisor))
 
 
@@ -234,7 +236,7 @@ def measure_power_cut(run: Run) -> Iterator[Sample]:
 
 
 def _start_twice(
-    run: Run, server: UnprotectedServer, supervisor: int, crowd: Remote[Crowd], size: int
+    run: Run, server: UnprotectedServer, supervisor: int, crowd: Remote[Population], size: int
 ) -> Iterator[Sample]:
     """Start new hosts at once. When they have settled, start them again with their addresses."""
     server.wait_until_ready()
@@ -245,7 +247,7 @@ def _start_twice(
     for case in (HOSTS_START, POWER_RETURNS):
         course = start_hosts(crowd)
         yield from describe_return(case, course, pids)
-        settling_s = crowd.call(Crowd.settle)
+        settling_s = crowd.call(Population.settle)
         yield Sample(case, "all settled", course.times_s[-1] + settling_s, "s")
         time.sleep(1.5 * NOTE_EVERY_S)
         counters = server.responder_counters()

@@ -35,7 +35,6 @@ from bench.customers import rows
 from bench.runner import Run
 from bench.samples import Sample
 from bench.support.clients import create_host
-from bench.support.clients.members import PORT, Member
 from bench.support.usage import Meter
 from wgmap.addresses import prefix_to_bytes
 from wgmap.cli.api_client import Client
@@ -43,6 +42,7 @@ from wgmap.clock import now
 from wgmap.errors import NotFoundError, UnavailableError
 from wgmap.identifiers import DEFAULT_TENANT
 from wgmap.lisp.messages import NOTIFIES, MapReply
+from wgmap_chaos.crowd.members import PORT, Member
 from wgmap_chaos.faults.servers import power_off, terminate
 from wgmap_chaos.lab import admin, daemons, founding, shell
 from wgmap_chaos.lab.errors import LabError

@@ -21,7 +21,6 @@ from bench.lookups import hosts
 from bench.lookups.hosts import Host
 from bench.runner import Run
 from bench.support import fake_replica
-from bench.support.clients.shared_socket import IPV6_FREEBIND, RECEIVE_BUFFER_BYTES, SO_RCVBUFFORCE
 from bench.support.processes import forked
 from wgmap.lisp import codec
 from wgmap.lisp.messages import BEGINS, LISP_PORT, NOTIFIES
@@ -29,6 +28,7 @@ from wgmap.lisp.sync_token import OF_REGISTRATION, SYNC_TOKEN_BYTES, UNKNOWN, Sy
 from wgmap.net.udp import open_socket
 from wgmap.protocol import parts
 from wgmap.wg.keys import PublicKey
+from wgmap_chaos.crowd.shared_socket import IPV6_FREEBIND, RECEIVE_BUFFER_BYTES, SO_RCVBUFFORCE
 from wgmap_chaos.lab import shell
 from wgmap_chaos.lab.topology import CONTROL_PREFIX
 from wgmap_chaos.workloads.lisp import NONCE

@@ -9,8 +9,8 @@ from contextlib import suppress
 from ipaddress import IPv4Address
 
 from bench.samples import LOST
-from bench.support.clients.shared_socket import SO_RCVBUFFORCE
 from wgmap.clock import now
+from wgmap_chaos.crowd.shared_socket import SO_RCVBUFFORCE
 from wgmap_chaos.lab.namespace import socket_in
 
 PORT = 9000

@@ -11,7 +11,7 @@ import psutil
 import tomli_w
 
 from bench.runner import Run
-from bench.support.crowd import Crowd
+from bench.support.population import Population
 from bench.support.processes import Remote, remote, spawned
 from wgmap.addresses import prefix_to_bytes
 from wgmap.cli.api_client import Client
@@ -27,9 +27,9 @@ ENDPOINT = ("::1", 14342)
 IMPORT_BATCH = 200  # peers; they fit into one entry of the log
 
 
-def enrol(crowd: Remote[Crowd], admin_socket: Path, size: int) -> None:
+def enrol(crowd: Remote[Population], admin_socket: Path, size: int) -> None:
     """Create and enrol agents and their tenants until there are ``size``. Raises WgmapError."""
-    tenants, peers = crowd.call(Crowd.create, size)
+    tenants, peers = crowd.call(Population.create, size)
     client = Client(admin_socket)
     for tenant in tenants:
         client.change("POST", "/v1/tenants", tenant)
@@ -83,12 +83,12 @@ class UnprotectedServer:
 
 
 @contextmanager
-def server_and_crowd(run: Run) -> Iterator[tuple[UnprotectedServer, Remote[Crowd]]]:
+def server_and_crowd(run: Run) -> Iterator[tuple[UnprotectedServer, Remote[Population]]]:
     """Provide a server that does not run yet and an empty crowd, in a network of their own."""
     with run.private_network(), run.directory() as directory:
         shell.run(["ip", "-6", "route", "add", "local", str(CONTROL_PREFIX), "dev", "lo"])
         _, address = servers.addresses(prefix_to_bytes(CONTROL_PREFIX), NAME)
-        with remote(partial(Crowd.without_tunnels, ENDPOINT, IPv6Address(address))) as crowd:
+        with remote(partial(Population.without_tunnels, ENDPOINT, IPv6Address(address))) as crowd:
             yield UnprotectedServer(directory), crowd
 
 

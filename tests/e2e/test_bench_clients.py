@@ -10,7 +10,7 @@ from bench.support.application import Application
 from bench.support.clients import simulated_clients
 from bench.support.clients.client import Change
 from bench.support.clients.fleet import Fleet
-from bench.support.clients.members import Member
+from wgmap_chaos.crowd.members import Member
 from wgmap_chaos.lab.waiting import Deadline
 
 pytestmark = [pytest.mark.netns, pytest.mark.drill, pytest.mark.real_starts]

@@ -32,12 +32,13 @@ from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_agent.gateway import table
 from wgmap_agent.host.desired import MAX_LINK_ROUTES
 from wgmap_agent.host.firewall.table import table_name
+from wgmap_chaos.crowd import noise
 from wgmap_chaos.lab.devices import StockDevice
 from wgmap_chaos.lab.namespace import Namespace, socket_in
 from wgmap_chaos.lab.observation import wireguard_pids
 from wgmap_chaos.lab.ping import REPLY, first_reply_ms, ping
 from wgmap_chaos.lab.topology import FLOATING, PRINTER, PUBLIC, RESOLVERS
-from wgmap_chaos.workloads import initiations, noise
+from wgmap_chaos.workloads import initiations
 from wgmap_chaos.workloads.flow import Flow
 from wgmap_chaos.workloads.initiations import Kind
 from wgmap_cluster.state import entries, rows

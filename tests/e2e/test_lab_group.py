@@ -10,6 +10,7 @@ import pytest
 from support.lab import bare_underlay
 from support.waiting import wait_until
 from wgmap.wg.keys import PrivateKey
+from wgmap_chaos.crowd import noise
 from wgmap_chaos.lab import discovery, gateways, topology
 from wgmap_chaos.lab.namespace import Namespace, socket_in
 from wgmap_chaos.lab.netem import Quality
@@ -23,7 +24,7 @@ from wgmap_chaos.lab.topology import (
     Topology,
 )
 from wgmap_chaos.lab.underlay import Underlay, plug_in
-from wgmap_chaos.workloads import initiations, noise
+from wgmap_chaos.workloads import initiations
 from wgmap_chaos.workloads.initiations import SOURCES, Kind
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow]

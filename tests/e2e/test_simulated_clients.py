@@ -12,8 +12,9 @@ from wgmap.addresses import Endpoint, control_address
 from wgmap.net.iproute import Network
 from wgmap.wg.interface import Backend, InterfaceConfig, PeerConfig
 from wgmap.wg.keys import PrivateKey
+from wgmap_chaos.crowd.identity import ServerEndpoint
 from wgmap_chaos.lab.namespace import socket_in
-from wgmap_chaos.workloads.tunnel import ServerEndpoint, Tunnel
+from wgmap_chaos.workloads.tunnel import Tunnel
 from wgmap_cluster.config import CONTROL_PORT
 from wgmap_cluster.interfaces.setup import TunnelSpec, ensure_interface
 

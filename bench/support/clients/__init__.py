@@ -11,8 +11,8 @@ from functools import partial
 
 from bench.runner import Run
 from bench.support.clients.fleet import Fleet
-from bench.support.clients.members import UNDERLAY, Member
 from bench.support.processes import Remote, remote
+from wgmap_chaos.crowd.members import UNDERLAY, Member
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.namespace import Namespace
 from wgmap_chaos.workloads import client_host

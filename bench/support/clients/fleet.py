@@ -8,11 +8,11 @@ from itertools import cycle
 
 from bench.support.clients.client import Change, Client
 from bench.support.clients.data_plane import DataPlane
-from bench.support.clients.members import PORT, Member
-from bench.support.clients.shared_socket import SharedSocket
 from wgmap.clock import now
+from wgmap_chaos.crowd.identity import ServerEndpoint
+from wgmap_chaos.crowd.members import PORT, Member
+from wgmap_chaos.crowd.shared_socket import SharedSocket
 from wgmap_chaos.lab.namespace import socket_in
-from wgmap_chaos.workloads.tunnel import ServerEndpoint
 
 JOIN_WINDOW = 64
 TIMEOUT_S = 600.0

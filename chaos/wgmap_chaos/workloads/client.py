@@ -28,11 +28,12 @@ from wgmap.lisp.messages import (
     Record,
 )
 from wgmap.wg.keys import PrivateKey
+from wgmap_chaos.crowd.identity import ServerEndpoint
 from wgmap_chaos.history.records import Call, Op, Outcome, eid_key
 from wgmap_chaos.lab.namespace import socket_in
 from wgmap_chaos.lab.topology import CONTROL_PREFIX
 from wgmap_chaos.workloads.lisp import LispClient, Notification
-from wgmap_chaos.workloads.tunnel import ServerEndpoint, Tunnel
+from wgmap_chaos.workloads.tunnel import Tunnel
 from wgmap_cluster.responder.answers import RELAY_PRIORITY
 
 HEDGE_S = 0.3  # after this the other servers are asked as well

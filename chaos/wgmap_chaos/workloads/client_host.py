@@ -12,13 +12,13 @@ from wgmap.addresses import host_prefix
 from wgmap.cli.api_client import Client
 from wgmap.errors import UnavailableError
 from wgmap.wg.keys import PublicKey
+from wgmap_chaos.crowd.identity import ServerEndpoint
 from wgmap_chaos.lab import shell, topology
 from wgmap_chaos.lab.inventory import Inventory, ServerEntry
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.topology import UNDERLAY4, Topology
 from wgmap_chaos.lab.waiting import STUCK_S, Deadline
 from wgmap_chaos.workloads.client import Identity
-from wgmap_chaos.workloads.tunnel import ServerEndpoint
 
 CONTROL_PORT = 51822
 ADDRESS = UNDERLAY4[10]  # between the addresses of the servers and those of the agents

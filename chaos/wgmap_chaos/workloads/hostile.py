@@ -22,6 +22,7 @@ from wgmap.lisp.codec import TYPE_MAP_NOTIFY, TYPE_MAP_REGISTER, decode
 from wgmap.lisp.messages import LISP_PORT, MapNotify
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.host.store import STATE
+from wgmap_chaos.crowd.identity import ServerEndpoint
 from wgmap_chaos.history.records import DeviceDump, HostilePeer, Op, Record
 from wgmap_chaos.lab import shell
 from wgmap_chaos.lab.errors import LabError
@@ -34,7 +35,7 @@ from wgmap_chaos.workloads.background import Pace
 from wgmap_chaos.workloads.client import Identity, SimulatedClient
 from wgmap_chaos.workloads.lisp import NONCE, Probe, message_type
 from wgmap_chaos.workloads.operators import insist, operate
-from wgmap_chaos.workloads.tunnel import ServerEndpoint, Tunnel
+from wgmap_chaos.workloads.tunnel import Tunnel
 
 # Between the addresses of the agents and those of the simulated clients. They are used in turn.
 SUBNETS4: Sequence[IPNetwork] = list(ip_network("10.66.64.0/18").subnets(new_prefix=24))

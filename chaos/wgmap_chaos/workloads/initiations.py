@@ -30,11 +30,12 @@ from pathlib import Path
 
 from wgmap.clock import now
 from wgmap.wg.keys import PublicKey
+from wgmap_chaos.crowd import noise
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.inventory import GroupEntry
 from wgmap_chaos.lab.namespace import socket_in
 from wgmap_chaos.lab.waiting import time_scale
-from wgmap_chaos.workloads import noise, worker
+from wgmap_chaos.workloads import worker
 
 SOURCES = IPv4Network("198.18.0.0/15")  # for benchmarks (RFC 2544)
 RECORDING_S = 60.0

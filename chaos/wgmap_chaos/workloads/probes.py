@@ -20,13 +20,13 @@ from typing import Any, NamedTuple
 
 from wgmap.clock import now
 from wgmap.wg.keys import PublicKey
+from wgmap_chaos.crowd.identity import ServerEndpoint
 from wgmap_chaos.history.file import Recorder
 from wgmap_chaos.history.records import Call, Late, Op, Record
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.workloads import client_host, worker
 from wgmap_chaos.workloads.client import Identity, SimulatedClient
 from wgmap_chaos.workloads.fleet import FIRST_UNDERLAY
-from wgmap_chaos.workloads.tunnel import ServerEndpoint
 
 ASKERS = 2  # clients that send lookups
 ASKED = 8  # clients that are looked up

@@ -3,30 +3,20 @@
 import os
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass
 from ipaddress import IPv6Address
 
 from wgmap.clock import now
 from wgmap.lisp.messages import LISP_PORT
 from wgmap.protocol import parts
-from wgmap.wg.keys import PrivateKey, PublicKey
-from wgmap_chaos.workloads import inner
-from wgmap_chaos.workloads.noise import INITIATION, RESPONSE, Handshake, NoiseError, Session, answer
+from wgmap.wg.keys import PrivateKey
+from wgmap_chaos.crowd import inner
+from wgmap_chaos.crowd.identity import ServerEndpoint
+from wgmap_chaos.crowd.noise import INITIATION, RESPONSE, Handshake, NoiseError, Session, answer
 
 REKEY_S = 110.0  # a session is good for 120 s at most (section 6.2)
 SILENT_S = 1.0  # without a reply for this long, the server may have rebooted
 RETRY_S = 0.5  # between two initiations
 MAX_QUEUED = 8  # messages that wait for the handshake; the oldest is dropped
-
-
-@dataclass(frozen=True, slots=True)
-class ServerEndpoint:
-    """The name, addresses and key of a map server."""
-
-    name: str
-    endpoint: tuple[str, int]
-    key: PublicKey
-    control: IPv6Address
 
 
 class Tunnel:

@@ -14,9 +14,9 @@ from bench.runner import Run
 from bench.samples import LOST
 from bench.support.application import Application
 from bench.support.clients import simulated_clients
-from bench.support.clients.members import Member
 from support.waiting import wait_until
 from wgmap.clock import now
+from wgmap_chaos.crowd.members import Member
 
 CONTACTS = int(os.environ.get("WGMAP_BURST", "64"))
 DELAYS_MS = (0, 20) if "WGMAP_BURST" in os.environ else (20,)

@@ -35,9 +35,9 @@ from wgmap.wg.keys import PrivateKey
 from wgmap_agent.core.problems import Problems
 from wgmap_agent.gateway.runner import Runner, Surroundings
 from wgmap_agent.gateway.settings import Settings
+from wgmap_chaos.crowd import noise
 from wgmap_chaos.lab.namespace import socket_in
 from wgmap_chaos.lab.ping import first_reply_ms
-from wgmap_chaos.workloads import noise
 from wgmap_cluster.state.state import State
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(900 * TIME_SCALE), qr_codes.needs_decoder]

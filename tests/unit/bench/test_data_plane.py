@@ -6,12 +6,12 @@ from ipaddress import IPv4Address
 import pytest
 
 from bench.support.clients.data_plane import MAX_SESSIONS, DataPlane, echo
-from bench.support.clients.members import Member
 from wgmap.lisp.messages import Locator
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.core.data.agreement import Agreement, Step, Sync
 from wgmap_agent.core.data.early_crypto import MessageType, Seal, Secrets, read_header
-from wgmap_chaos.workloads.noise import INITIATION, TRANSPORT, Handshake, answer
+from wgmap_chaos.crowd.members import Member
+from wgmap_chaos.crowd.noise import INITIATION, TRANSPORT, Handshake, answer
 
 NEAR = IPv4Address("10.66.1.1")
 FAR = IPv4Address("10.66.128.7")

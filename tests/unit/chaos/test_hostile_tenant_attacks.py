@@ -21,10 +21,10 @@ from wgmap.lisp import codec
 from wgmap.protocol import devices, parts
 from wgmap.protocol.cluster_key import ClusterKey
 from wgmap.wg.keys import PrivateKey
+from wgmap_chaos.crowd.identity import ServerEndpoint
 from wgmap_chaos.run import scenario
 from wgmap_chaos.workloads.hostile_tenant import estate, messages, requests
 from wgmap_chaos.workloads.hostile_tenant.messages import Ends, Way
-from wgmap_chaos.workloads.tunnel import ServerEndpoint
 from wgmap_cluster.admin.api.route import Route, parse
 from wgmap_cluster.state.rows import Role
 from wgmap_cluster.supervisor.sockets import RAW_TYPES

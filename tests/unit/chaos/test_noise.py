@@ -6,8 +6,8 @@ import pytest
 from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 
 from wgmap.wg.keys import PrivateKey
-from wgmap_chaos.workloads import inner
-from wgmap_chaos.workloads.noise import Handshake, NoiseError, Session, answer
+from wgmap_chaos.crowd import inner
+from wgmap_chaos.crowd.noise import Handshake, NoiseError, Session, answer
 
 ONE = IPv6Address("fd77::1")
 TWO = IPv6Address("fd77::2")

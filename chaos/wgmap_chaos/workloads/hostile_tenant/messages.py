@@ -39,7 +39,8 @@ from wgmap.protocol import (
 )
 from wgmap.protocol.cluster_key import ClusterKey
 from wgmap.protocol.trust import MAX_PROOF_BYTES
-from wgmap_chaos.workloads import inner
+from wgmap_chaos.crowd import inner
+from wgmap_chaos.crowd.identity import ServerEndpoint
 from wgmap_chaos.workloads.attacks import (
     DATA_PORT,
     DNS_HEADER,
@@ -50,7 +51,6 @@ from wgmap_chaos.workloads.attacks import (
 from wgmap_chaos.workloads.client import Identity
 from wgmap_chaos.workloads.hostile_tenant import estate
 from wgmap_chaos.workloads.lisp import NONCE, TTL_MINUTES, Probe, message_type
-from wgmap_chaos.workloads.tunnel import ServerEndpoint
 
 FULL_BYTES = 1200  # nearly all of a packet in a control tunnel
 _SERIALS = itertools.count(1)

@@ -19,6 +19,7 @@ from wgmap.lisp.codec import TYPE_MAP_REPLY
 from wgmap.protocol import joining, nat_probe, search
 from wgmap.protocol.cluster_key import ClusterKey
 from wgmap.protocol.dns import DNS_PORT
+from wgmap_chaos.crowd.identity import ServerEndpoint
 from wgmap_chaos.history.records import Record, Volley
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.workloads.background import Pace, running
@@ -28,7 +29,7 @@ from wgmap_chaos.workloads.hostile_tenant.bystander import Bystander
 from wgmap_chaos.workloads.hostile_tenant.messages import Ends, MessageAttack, Way
 from wgmap_chaos.workloads.hostile_tenant.portal import TRY_AGAIN, UNAVAILABLE, Portal
 from wgmap_chaos.workloads.hostile_tenant.requests import LAST_INVITATION, RequestAttack
-from wgmap_chaos.workloads.tunnel import ServerEndpoint, Tunnel
+from wgmap_chaos.workloads.tunnel import Tunnel
 
 MESSAGE_VOLLEYS = 2  # for each volley of requests
 RETRY_S = 1.0

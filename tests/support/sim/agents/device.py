@@ -13,7 +13,7 @@ from wgmap.addresses import Endpoint, IPAddress, IPNetwork
 from wgmap.wg.interface import PeerConfig
 from wgmap_agent.core.packet import read_addresses
 from wgmap_agent.gateway.initiation import InitiationReader
-from wgmap_chaos.workloads.noise import Handshake
+from wgmap_chaos.crowd.noise import Handshake
 
 # A lab has at most one group with devices.
 GATEWAY_SECRET = control_key_of("gateway")

@@ -33,7 +33,7 @@ from wgmap_agent.gateway import client, core
 from wgmap_agent.gateway.client import ChangeSet
 from wgmap_agent.gateway.core import Gateway
 from wgmap_agent.gateway.initiation import InitiationReader
-from wgmap_chaos.workloads import noise
+from wgmap_chaos.crowd import noise
 from wgmap_cluster.state.commands import NewPeer
 
 SECRET = PrivateKey.generate()

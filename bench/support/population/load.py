@@ -1,4 +1,4 @@
-"""The operations that a crowd offers to its server, and the count of those that are completed.
+"""The operations that a population offers to its server, and the count of those that are completed.
 
 An operation is a changed registration or a first contact. Some hosts of each tenant contact each
 other, and the others move. A host that moves thus has no subscribers. It would otherwise gain some
@@ -10,13 +10,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import cycle
 
-from bench.support.crowd.agent import SimulatedAgent
-from bench.support.crowd.messages import HOSTS_PER_TENANT
-from bench.support.crowd.retries import SETTINGS
-from bench.support.crowd.tunnel import Context
-from wgmap_agent.core.nonces import Nonces, Purpose
+from wgmap_agent.core.nonces import Purpose
 from wgmap_agent.core.schedule import NEVER
+from wgmap_chaos.crowd.environment import Environment
+from wgmap_chaos.crowd.events import Acknowledgement, Answer, Notification, Observer
+from wgmap_chaos.crowd.host import Host
+from wgmap_chaos.crowd.identity import Identity
 
+HOSTS_PER_TENANT = 100
 CONTACTS_PER_REGISTRATION = 4
 CONTACTING_HOSTS = 25  # the first of each tenant
 # The keys of ``Load.counts``.
@@ -33,30 +34,31 @@ class _Contact:
     is_notified: bool = False
 
 
-class Load:
+class Load(Observer):
     """Starts operations at registered agents. ``counts`` has the offered and the completed ones.
 
     A registration is completed by its acknowledgement. A contact is completed when the initiator
     has the reply and the destination the notification, both before the initiator gives up.
     """
 
-    def __init__(self, context: Context, agents: Sequence[SimulatedAgent]) -> None:
-        """``agents`` are those of whole tenants, in the order of their numbers."""
+    def __init__(self, environment: Environment, hosts: Sequence[Host]) -> None:
+        """``hosts`` are those of whole tenants, in the order of their numbers."""
         self.counts = Counter[str]()
-        self._timers = context.timers
-        self._rng = context.rng
-        self._nonces = Nonces(0.0, context.rng)
-        self._agents = agents
+        self._timers = environment.timers
+        self._rng = environment.rng
+        self._timeout_s = environment.settings.lookup_timeout_s
+        self._hosts = hosts
         self._movers = [
-            agent for agent in agents if agent.member.number % HOSTS_PER_TENANT >= CONTACTING_HOSTS
+            host
+            for number, host in enumerate(hosts)
+            if number % HOSTS_PER_TENANT >= CONTACTING_HOSTS
         ]
+        self._moving: dict[str, Host] = {}  # by name, until the move is acknowledged
         self._registered_movers = deque(self._rng.sample(self._movers, len(self._movers)))
         self._kinds = cycle([self._move, *CONTACTS_PER_REGISTRATION * [self._contact]])
         self._contacts: dict[int, _Contact] = {}  # by nonce
         self._rate = 0.0
         self._next_at = 0.0  # of an operation
-        for agent in agents:
-            agent.observer = self
 
     def offer_at_rate(self, now: float, rate: float) -> None:
         """Start operations at random times, ``rate`` in a second, whatever becomes of them."""
@@ -64,22 +66,23 @@ class Load:
         self._next_at = now
         self._timers.call_at(now if rate else NEVER, self._arrive)
 
-    def on_registered(self, agent: SimulatedAgent) -> None:
-        """Count a registration as completed."""
-        self.counts[REGISTRATIONS] += 1
-        self._registered_movers.append(agent)
+    def on_acknowledgement(self, host: Identity, _acknowledgement: Acknowledgement) -> None:
+        """Count a move as completed."""
+        if mover := self._moving.pop(host.name, None):
+            self.counts[REGISTRATIONS] += 1
+            self._registered_movers.append(mover)
 
-    def on_reply(self, now: float, nonce: int) -> None:
+    def on_answer(self, _host: Identity, answer: Answer) -> None:
         """Record that the initiator of a contact has its reply."""
-        if contact := self._contacts.get(nonce):
+        if answer.server is not None and (contact := self._contacts.get(answer.nonce)):
             contact.is_answered = True
-            self._count_if_completed(now, nonce, contact)
+            self._count_if_completed(answer.time, answer.nonce, contact)
 
-    def on_notified(self, now: float, nonce: int) -> None:
+    def on_notification(self, _host: Identity, notification: Notification) -> None:
         """Record that the destination of a contact has its notification."""
-        if contact := self._contacts.get(nonce):
+        if contact := self._contacts.get(notification.nonce):
             contact.is_notified = True
-            self._count_if_completed(now, nonce, contact)
+            self._count_if_completed(notification.time, notification.nonce, contact)
 
     def _arrive(self, now: float) -> None:
         """Start an operation, and schedule the next from its due time, even if it is late."""
@@ -92,16 +95,16 @@ class Load:
         """Move a host, if possible a registered one: a second move voids a pending first one."""
         registered = self._registered_movers
         mover = registered.popleft() if registered else self._rng.choice(self._movers)
+        self._moving[mover.identity.name] = mover
         mover.move(now)
 
     def _contact(self, now: float) -> None:
-        first = self._rng.randrange(0, len(self._agents), HOSTS_PER_TENANT)
-        neighbours = self._agents[first : first + CONTACTING_HOSTS]
+        first = self._rng.randrange(0, len(self._hosts), HOSTS_PER_TENANT)
+        neighbours = self._hosts[first : first + CONTACTING_HOSTS]
         initiator, destination = self._rng.sample(neighbours, 2)
-        nonce = self._nonces.issue(now, Purpose.CONTACT)
+        nonce = initiator.look_up(now, destination.identity.eids[0], Purpose.CONTACT)
         self._contacts[nonce] = _Contact(now)
-        self._timers.call_at(now + SETTINGS.lookup_timeout_s, self._end_contact, nonce)
-        initiator.contact(now, destination.host, nonce)
+        self._timers.call_at(now + self._timeout_s, self._end_contact, nonce)
 
     def _count_if_completed(self, now: float, nonce: int, contact: _Contact) -> None:
         if contact.is_answered and contact.is_notified:

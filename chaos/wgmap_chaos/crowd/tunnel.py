@@ -1,26 +1,19 @@
-"""The control tunnel of one simulated agent, with WireGuard's own timers.
+"""One control tunnel of a simulated host, with WireGuard's own timers and cookies.
 
-The tunnel of the chaos harness repeats a handshake twice a second and ignores cookies, which suits
-a test. A crowd must load a server exactly as WireGuard does. Source: "WireGuard: Next Generation
-Kernel Network Tunnel", sections 5.4.7 and 6.
+A crowd must load a server exactly as WireGuard does. Source: "WireGuard: Next Generation Kernel
+Network Tunnel", sections 5.4.7 and 6.
 """
 
-import random
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, field
-from ipaddress import IPv6Address
 
-from wgmap.limits.token_bucket import RateLimiter
 from wgmap.net.wireguard_cookie import read_cookie, with_cookie
-from wgmap.protocol.cluster_key import ClusterKey
-from wgmap.protocol.parts import Reassembly
 from wgmap.wg.keys import PrivateKey, PublicKey
-from wgmap_agent.core.schedule import NEVER, Timers
-from wgmap_chaos.workloads import noise
-from wgmap_chaos.workloads.noise import Handshake, NoiseError, Session
-from wgmap_cluster.responder import searches
+from wgmap_agent.core.schedule import NEVER
+from wgmap_chaos.crowd import noise
+from wgmap_chaos.crowd.environment import Environment
+from wgmap_chaos.crowd.noise import Handshake, NoiseError, Session
 
 REKEY_AFTER_S = 120.0
 REJECT_AFTER_S = 180.0
@@ -31,20 +24,6 @@ COOKIE_LIFETIME_S = 120.0
 MAX_STAGED = 128
 
 
-@dataclass(frozen=True, slots=True)
-class Context:
-    """The timers, random numbers, counters and reassembly that all agents of a crowd share."""
-
-    server_address: IPv6Address  # its control address
-    cluster_key: ClusterKey | None = None  # for searches; only with tunnels
-    # Without tunnels a server answers no searches, so the crowd applies the server's limit itself.
-    search_limit: RateLimiter = field(default_factory=lambda: RateLimiter(searches.TOTAL_RATE))
-    timers: Timers = field(default_factory=Timers)
-    rng: random.Random = field(default_factory=lambda: random.Random(1))
-    counters: Counter[str] = field(default_factory=Counter)
-    reassembly: Reassembly = field(default_factory=Reassembly)
-
-
 class ControlTunnel:
     """One WireGuard peer with a persistent keepalive. It carries IP packets.
 
@@ -53,15 +32,14 @@ class ControlTunnel:
 
     def __init__(
         self,
-        context: Context,
+        environment: Environment,
         own: PrivateKey,
         server: PublicKey,
-        keepalive_s: float,
         transmit: Callable[[bytes], None],
         on_session: Callable[[float], None],
     ) -> None:
-        self._context = context
-        self._keepalive_s = keepalive_s
+        self._environment = environment
+        self.keepalive_s = NEVER
         self._transmit = transmit
         self._on_session = on_session
         self._handshake = Handshake(own, server, 0.0)
@@ -85,12 +63,12 @@ class ControlTunnel:
             self._initiate(now)
             return
         self._transmit(self._current.seal(packet))
-        self._context.timers.call_at(now + self._keepalive_s, self._keep_alive)
+        self._environment.timers.call_at(now + self.keepalive_s, self._keep_alive)
         if now >= self._rekey_at:
             self._initiate(now)
 
-    def receive(self, now: float, datagram: bytes) -> bytes:
-        """Handle a datagram from the server, and return the packet in it, or b""."""
+    def receive(self, now: float, datagram: bytes) -> bytes | None:
+        """Handle a datagram from the server; return its packet, b"" for a keepalive, or None."""
         with suppress(NoiseError):
             match datagram[0]:
                 case noise.TRANSPORT:
@@ -103,23 +81,30 @@ class ControlTunnel:
                     self._on_cookie_reply(now, datagram)
                 case _:
                     pass
-        return b""
+        return None
 
     def reset(self, now: float) -> None:
-        """Forget sessions, cookie and staged packets, and start a handshake, as a new peer does."""
+        """Remove the peer and add it again, which starts a handshake."""
+        self.close()
+        self._keep_alive(now)
+
+    def close(self) -> None:
+        """Forget sessions, cookie and staged packets, and send nothing until the next packet."""
+        for timer in (self._keep_alive, self._initiate, self._send_initiation):
+            self._environment.timers.cancel(timer)
+        self._is_initiating = False
         self._previous = None
         self._current = None
         self._next = None
         self._cookie_until = -NEVER
         self._handshake_sent_at = -NEVER
         self._staged.clear()
-        self._keep_alive(now)
 
     def expire(self, now: float) -> None:
         """Expire the session, and put the handshake retry timer at a random phase."""
         self._reject_at = now
-        self._context.timers.call_at(
-            now + self._context.rng.uniform(0, REKEY_TIMEOUT_S), self._send_initiation
+        self._environment.timers.call_at(
+            now + self._environment.rng.uniform(0, REKEY_TIMEOUT_S), self._send_initiation
         )
 
     def rekey_by(self, at: float) -> None:
@@ -135,13 +120,12 @@ class ControlTunnel:
 
     def _send_initiation(self, now: float) -> None:
         """Send an initiation. WireGuard repeats it for 90 s, but the agent resets it before."""
-        context = self._context
-        context.counters["initiations"] += 1
-        self._handshake.repeat(now, context.rng.getrandbits(32))
+        self._environment.counters["initiations"] += 1
+        self._handshake.repeat(now, self._environment.rng.getrandbits(32))
         self._is_initiating = True
         self._send_handshake(now, self._handshake.message)
-        wait_s = REKEY_TIMEOUT_S + context.rng.uniform(0, REKEY_JITTER_S)
-        context.timers.call_at(now + wait_s, self._initiate)
+        wait_s = REKEY_TIMEOUT_S + self._environment.rng.uniform(0, REKEY_JITTER_S)
+        self._environment.timers.call_at(now + wait_s, self._initiate)
 
     def _send_handshake(self, now: float, message: bytes) -> None:
         self._handshake_message = message
@@ -156,36 +140,36 @@ class ControlTunnel:
 
     def _on_cookie_reply(self, now: float, reply: bytes) -> None:
         """Store the cookie for the next handshake message, without sending that any earlier."""
-        self._context.counters["cookie replies"] += 1
+        self._environment.counters["cookie replies"] += 1
         if reply[4:8] == self._handshake_message[4:8]:  # the index of the message's sender
             self._cookie_reply = self._handshake_message, reply
             self._cookie_until = now + COOKIE_LIFETIME_S
 
     def _on_initiation(self, now: float, initiation: bytes) -> None:
-        self._context.counters["initiations by the server"] += 1
-        answered = self._handshake.answer(initiation, self._context.rng.getrandbits(32))
+        self._environment.counters["initiations by the server"] += 1
+        answered = self._handshake.answer(initiation, self._environment.rng.getrandbits(32))
         self._is_initiating = False  # A peer has one handshake, so this one has replaced ours.
         self._next = answered.session
         self._send_handshake(now, answered.response)
-        self._context.timers.call_at(now + self._keepalive_s, self._keep_alive)
+        self._environment.timers.call_at(now + self.keepalive_s, self._keep_alive)
 
-    def _on_transport(self, now: float, datagram: bytes) -> bytes:
+    def _on_transport(self, now: float, datagram: bytes) -> bytes | None:
         index = int.from_bytes(datagram[4:8], "little")
         for session in (self._current, self._next, self._previous):
             if session is not None and session.index == index:
                 break
         else:
-            return b""
+            return None
         packet = session.open(datagram)
         if session is self._next:
             self._establish(now, session, NEVER)  # Only the initiator replaces a session early.
         if packet:
-            self._context.timers.hasten(now + PASSIVE_KEEPALIVE_S, self._keep_alive)
+            self._environment.timers.hasten(now + PASSIVE_KEEPALIVE_S, self._keep_alive)
         return packet
 
     def _establish(self, now: float, session: Session, rekey_at: float) -> None:
-        self._context.counters["handshakes"] += 1
-        self._context.timers.cancel(self._initiate)
+        self._environment.counters["handshakes"] += 1
+        self._environment.timers.cancel(self._initiate)
         self._is_initiating = False
         self._previous = self._current
         self._current = session

@@ -33,6 +33,11 @@ class SharedSocket:
         sock.bind(("", port))
         asyncio.get_running_loop().add_reader(sock, self.read_batch)
 
+    def close(self) -> None:
+        """Stop reading, and close the socket."""
+        asyncio.get_running_loop().remove_reader(self._socket)
+        self._socket.close()
+
     def send(self, source: bytes, data: bytes, destination: tuple[str, int]) -> None:
         """Send a datagram from a packed address. An error is the same as a loss on the network."""
         if self._is_ipv4:  # in_pktinfo: interface, source, destination

@@ -1,4 +1,4 @@
-"""The keys and addresses of simulated clients."""
+"""Keys and addresses for simulated hosts, all of which follow from a number."""
 
 import hashlib
 from dataclasses import dataclass

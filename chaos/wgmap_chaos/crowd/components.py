@@ -1,0 +1,164 @@
+"""The components of the agent's core that talk to map servers, connected as ``Agent`` does it.
+
+The rules are all the agent's own. The subclasses here add only what a test must see or steer, and
+no agent needs. Left out are the data plane, groups, names, TLS links and the change of a dead port.
+"""
+
+from collections.abc import Collection
+from dataclasses import replace
+from ipaddress import IPv6Address
+
+from wgmap.addresses import Endpoint, IPAddress
+from wgmap.lisp.messages import Locator
+from wgmap.protocol.cluster_key import ClusterKey
+from wgmap.protocol.nat_probe import Proof
+from wgmap_agent.core.context import Context
+from wgmap_agent.core.control.bound import Bound
+from wgmap_agent.core.control.discovery import DEFAULT_WEIGHT, Discovery
+from wgmap_agent.core.control.known_peers import KnownPeers
+from wgmap_agent.core.control.lookups import Lookups, ServerListReceived
+from wgmap_agent.core.control.map_requests import RequestEncoder
+from wgmap_agent.core.control.records import RecordReader
+from wgmap_agent.core.control.registration import Registration
+from wgmap_agent.core.control.reports import Reports
+from wgmap_agent.core.control.retries import RetrySchedule
+from wgmap_agent.core.control.server_search import ServerSearch
+from wgmap_agent.core.control.servers import (
+    SELDOM_S,
+    Server,
+    Servers,
+    ServersChanged,
+    ServerSilent,
+)
+from wgmap_agent.core.control.subscriptions import WANTED_SERVERS, Subscriptions
+from wgmap_agent.core.events import ClusterRestarted, CoreEvent, Reconnected
+from wgmap_agent.core.schedule import MAX_DOUBLINGS
+from wgmap_agent.core.types import Attachment, Identity, Saved, ServerInfo
+from wgmap_chaos.crowd.environment import Environment
+
+
+class Components:
+    """The state of one run of a host's agent. Only ``saved`` outlives the run."""
+
+    def __init__(self, environment: Environment, identity: Identity, saved: Saved) -> None:
+        context = Context(
+            environment.core_settings,
+            environment.rng,
+            environment.epoch,
+            counters=environment.counters,
+        )
+        attachment = Attachment()
+        self.context = context
+        self.attachment = attachment
+        self.records = RecordReader(context, identity, saved, attachment)
+        self.servers = _Servers(context, identity, saved, attachment, self.records)
+        self.servers.follows_list = environment.has_tunnels
+        self.schedule = RetrySchedule(context, self.servers)
+        self._known_peers = KnownPeers(context, saved)
+        self.lookups = self.new_lookups(self.servers.encoder)
+        bound = Bound(context, saved, "peers")
+        self.subscriptions = _Subscriptions(
+            context, self.servers, self.lookups, self._known_peers, bound
+        )
+        self.search = _ServerSearch(context, saved, attachment, self.servers)
+        self.discovery = Discovery(context, identity, attachment, self.servers)
+        self.registration = _Registration(
+            context, identity, saved, attachment, self.servers, self.discovery
+        )
+        self.reports = Reports(context, self.schedule)
+
+    def new_lookups(self, encoder: RequestEncoder) -> Lookups:
+        """Return an empty table of pending lookups, which shares the servers and their schedule."""
+        return Lookups(self.context, self.schedule, encoder, self.records, self._known_peers)
+
+    def dispatch(self, now: float, event: CoreEvent) -> None:
+        """Pass an event about the servers to its consumers, and ignore any other event."""
+        match event:
+            case ServerListReceived(server, mapping):
+                self.subscriptions.subscribe(now, server, mapping)
+            case ServersChanged(lost):
+                self.subscriptions.on_servers_changed(now, lost)
+                self.discovery.on_servers_changed(now)
+                self.search.on_servers_changed(now)
+                if lost is None:
+                    self.reports.on_server_available(now)
+            case Reconnected():
+                self.registration.on_reconnected(now)
+            case ClusterRestarted():
+                self.registration.renew_soon(now)
+                self.reports.repeat(now)
+            case ServerSilent(server):
+                self.discovery.on_server_silent(now, server)
+            case _:
+                pass
+
+    def skip_outage(self, now: float) -> None:
+        """Take the state that an agent has after ten minutes without a server.
+
+        Its renewal is unanswered, and all waits are as long as they get, each at a random phase.
+        """
+        self.servers.skip_outage(now)
+        while self.context.events:
+            self.dispatch(now, self.context.events.popleft())
+        self.registration.skip_outage(now)
+        self.search.skip_outage(now)
+
+
+class _Servers(Servers):
+    follows_list = True  # Without tunnels, the keys and endpoints in the list mean nothing.
+
+    @property
+    def encoder(self) -> RequestEncoder:
+        return self._encoder
+
+    def configure(self, infos: tuple[ServerInfo, ...]) -> None:
+        """Use these servers, as if their list had arrived."""
+        self._apply_list(infos, None)
+
+    def skip_outage(self, now: float) -> None:
+        for server in self.all:
+            self._expect_nothing(server)
+            server.unanswered_since = now - 2 * self._settings.renew_s
+            self._on_answer_timeout(now, server)
+            reset_at = now + self._context.rng.uniform(0, SELDOM_S)
+            self._timers.call_at(reset_at, self._reset_tunnel, server)
+
+    def _apply_list(self, infos: tuple[ServerInfo, ...], key: ClusterKey | None) -> bool:
+        return self.follows_list and super()._apply_list(infos, key)
+
+
+class _Subscriptions(Subscriptions):
+    def are_complete(self, live: Collection[Server], live_count: int) -> bool:
+        """Return whether each mapping is subscribed to at enough of the ``live`` servers."""
+        wanted = min(WANTED_SERVERS, live_count)
+        return all(
+            sum(server in live for server in subscription.servers) >= wanted
+            for subscription in self._by_key.values()
+        )
+
+
+class _ServerSearch(ServerSearch):
+    def skip_outage(self, now: float) -> None:
+        self._retries = MAX_DOUBLINGS
+        self._timers.call_at(now + self._context.rng.uniform(0, SELDOM_S), self._begin)
+
+
+class _Registration(Registration):
+    port: int | None = None  # to register in place of the data port
+    weight = DEFAULT_WEIGHT
+    only: IPv6Address | None = None  # the one server that gets the Map-Registers
+
+    def skip_outage(self, now: float) -> None:
+        self._tried = MAX_DOUBLINGS * self._servers.all
+        self._timers.call_at(now + self._context.rng.uniform(0, SELDOM_S), self.send)
+
+    def _with_endpoint(self, locator: Locator, own: IPAddress, public: Endpoint) -> Locator:
+        if self.port is None:
+            locator = super()._with_endpoint(locator, own, public)
+        else:
+            locator = replace(locator, port=self.port)
+        return locator if locator.weight == self.weight else replace(locator, weight=self.weight)
+
+    def _choose_server(self, proofs: dict[Server, dict[IPAddress, Proof]]) -> Server:
+        chosen = None if self.only is None else self._servers.at(self.only)
+        return chosen or super()._choose_server(proofs)

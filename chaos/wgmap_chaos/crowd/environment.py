@@ -1,0 +1,80 @@
+"""The settings, timers, random numbers and counters that all hosts of a crowd share."""
+
+import random
+from collections import Counter
+from collections.abc import Callable, Hashable
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from ipaddress import IPv6Address
+
+from wgmap import clock
+from wgmap.addresses import IPNetwork
+from wgmap.protocol.cluster_key import ClusterKey
+from wgmap.protocol.parts import Reassembly
+from wgmap_agent.core.nonces import Nonces
+from wgmap_agent.core.schedule import NEVER, Callback, Timers
+from wgmap_agent.core.settings import Settings
+from wgmap_agent.core.types import ServerInfo
+from wgmap_chaos.crowd.events import Observer
+from wgmap_chaos.lab.topology import OVERLAY
+
+
+class SharedTimers(Timers):
+    """Timers that tell their runner, through ``on_set``, the time of each one that is set."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.on_set: Callable[[float], None] = lambda _: None
+
+    def call_at(self, at: float, callback: Callback, *arguments: Hashable) -> None:
+        """Set a timer, or move it. The time NEVER cancels it."""
+        super().call_at(at, callback, *arguments)
+        self.on_set(at)
+
+
+@dataclass(kw_only=True)
+class Environment:
+    """What all hosts of a crowd share. Its creator may choose the first group of fields."""
+
+    settings: Settings = field(default_factory=Settings)  # of the agents
+    # For searches while no server answers. A host also learns it from the list of servers.
+    cluster_key: ClusterKey | None = None
+    overlay: tuple[IPNetwork, ...] = OVERLAY
+    # A peer stays active, and so subscribed to, for this time after a contact in either direction.
+    active_s: float = Settings().idle_timeout_s
+    has_tunnels: bool = True  # Otherwise there is one server, with ``insecure_listen``.
+    observer: Observer = field(default_factory=Observer)  # of all hosts; it may be replaced
+    rng: random.Random = field(default_factory=lambda: random.Random(1))
+    epoch: float = field(default_factory=lambda: clock.wall_time() - clock.now())
+
+    servers: tuple[ServerInfo, ...] = ()  # as configured (``Crowd.set_servers``)
+    timers: SharedTimers = field(default_factory=SharedTimers)
+    # Those of the agent's core, "messages" for all that the hosts send, and those of the tunnels.
+    counters: Counter[str] = field(default_factory=Counter)
+    reassembly: Reassembly = field(default_factory=Reassembly)
+    # Of each server's responder, the last one that was new to the whole crowd.
+    incarnations: dict[IPv6Address, bytes] = field(default_factory=dict)
+    _seen_incarnations: set[bytes] = field(default_factory=set)
+
+    @cached_property
+    def nonces(self) -> Nonces:
+        """The source of the lookups' nonces, of which no two in a crowd are the same."""
+        return Nonces(self.epoch, self.rng)
+
+    @cached_property
+    def core_settings(self) -> Settings:
+        """The settings without the periodic dump of the interface, which a crowd cannot afford."""
+        return replace(self.settings, poll_s=NEVER)
+
+    def name_of(self, server: ServerInfo) -> str:
+        """Return a server's configured name. The lists that hosts get from servers have none."""
+        for known in self.servers:
+            if known.control_address == server.control_address:
+                return known.name
+        return server.name
+
+    def on_incarnation(self, server: IPv6Address, incarnation: bytes) -> None:
+        """Record that a host has heard of a run of a server's responder."""
+        if incarnation not in self._seen_incarnations:
+            self._seen_incarnations.add(incarnation)
+            self.incarnations[server] = incarnation

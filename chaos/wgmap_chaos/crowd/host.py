@@ -1,0 +1,427 @@
+"""One simulated host: the messages that an agent sends to the map servers, and when. No I/O.
+
+A ``Host`` does for the agent's ``components`` what ``Agent`` and the host layer do in a real one.
+After each input it dispatches their events, runs their due timers, and passes their output to an
+``Interface``. ``tests/sim/test_simulated_host.py`` compares it with whole agents.
+"""
+
+from collections.abc import Callable, Collection
+from dataclasses import replace
+from ipaddress import IPv4Address, IPv6Address
+from typing import Protocol, TypeAlias
+
+from wgmap import __version__
+from wgmap.addresses import Endpoint, IPAddress, host_prefix
+from wgmap.identifiers import TenantId
+from wgmap.lisp.messages import MapNotify, MapReply
+from wgmap.lisp.records import DEFAULT_PORT
+from wgmap.lisp.sync_token import UNKNOWN
+from wgmap.protocol import assignments, nat_probe, parts
+from wgmap_agent.core import types
+from wgmap_agent.core.control.discovery import DEFAULT_WEIGHT, EndpointsDiscovered
+from wgmap_agent.core.control.lookups import LookupFinished
+from wgmap_agent.core.control.map_requests import RequestEncoder
+from wgmap_agent.core.control.records import is_confirmed
+from wgmap_agent.core.control.servers import Server, Servers
+from wgmap_agent.core.control.subscriptions import MappingExpired
+from wgmap_agent.core.events import CoreEvent
+from wgmap_agent.core.nonces import Purpose, purpose_of
+from wgmap_chaos.crowd.components import Components
+from wgmap_chaos.crowd.dumps import Dumps
+from wgmap_chaos.crowd.environment import Environment
+from wgmap_chaos.crowd.events import Acknowledgement, Answer, Notification, number_in
+from wgmap_chaos.crowd.identity import EndpointKind, Identity
+from wgmap_chaos.crowd.peers import ActivePeers
+from wgmap_chaos.crowd.queries import Queries
+
+TTL_MINUTES = 60
+MAX_PORT = 65_535
+FIRST_PRIVATE_ADDRESS = IPv4Address("192.168.1.2")  # Each underlay address has another behind it.
+
+OnAcknowledged: TypeAlias = Callable[[Acknowledgement], None]
+
+
+class Interface(Protocol):
+    """A host's control tunnels and its data port. It calls the host's methods for input."""
+
+    def configure(self, now: float, servers: Servers) -> None:
+        """Have a tunnel to just these servers. Reset one whose ``Server.resets`` has changed."""
+
+    def send(self, now: float, server: IPv6Address, datagram: bytes) -> None:
+        """Send a datagram to the LISP port of a server, through its tunnel."""
+
+    def send_outside(self, destination: Endpoint, datagram: bytes) -> None:
+        """Send a NAT probe or the query of a search."""
+
+    def wake(self, now: float) -> None:
+        """Send a keepalive through each tunnel, from the host's present address."""
+
+    def close(self) -> None:
+        """End all sessions, and send nothing until the next ``configure``."""
+
+
+class Host:
+    """A simulated host. Its methods take the current time, and most need the host to be running.
+
+    Attributes:
+        number: Of its last registration. Each ``start``, ``move`` and ``register`` takes the next.
+        address: Its present underlay address.
+        active_s: The host's own value of ``Environment.active_s``.
+    """
+
+    def __init__(
+        self,
+        environment: Environment,
+        identity: Identity,
+        connect: Callable[["Host"], Interface],
+    ) -> None:
+        """Create a host that does not run yet. ``connect`` makes its interface."""
+        self.identity = identity
+        self.number = 0
+        self.address = identity.underlay[0]
+        self.active_s = environment.active_s
+        self.is_running = False
+        self._environment = environment
+        self._saved = types.Saved()
+        self._waiting: list[tuple[int, OnAcknowledged]] = []  # with the numbers that they await
+        self._prepare_run()
+        self._interface = connect(self)
+
+    def _prepare_run(self) -> None:
+        """Create the state that an agent keeps only in memory. A mass start has no time for it."""
+        environment = self._environment
+        identity = self.identity
+        self._configuration = types.Identity(
+            identity.tenant,
+            tuple(map(host_prefix, identity.eids)),
+            environment.overlay,
+            identity.control_address,
+            identity.data_key,
+            DEFAULT_PORT,
+            environment.servers,
+            TTL_MINUTES,
+            cluster_key=environment.cluster_key,
+        )
+        self._core = Components(environment, self._configuration, self._saved)
+        self._peers = ActivePeers(self._core.context.timers, self._core.subscriptions)
+        self._queries = Queries(environment, identity, self._core)
+        self._dumps = Dumps(environment, self._core)
+        self._reported_digest = b""
+
+    # ----------------------------------------------------------------------------------- state
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether the host is registered, has the list of servers, and its report is recorded."""
+        core = self._core
+        is_registered = core.registration.acknowledged is not None and not self._waiting
+        has_list = core.subscriptions.are_complete(core.servers.all, 1)
+        return is_registered and has_list and not core.reports.is_pending
+
+    @property
+    def active_peers(self) -> int:
+        """The number of peers to which the host keeps subscriptions."""
+        return len(self._peers)
+
+    def is_subscribed(self, live: Collection[IPv6Address]) -> bool:
+        """Return whether the list of servers and each active peer have all their subscriptions.
+
+        That is two each, unless fewer servers live. A subscription counts only at a ``live``
+        server, and only if no host of the crowd knows a later run of that server's responder.
+        """
+        incarnations = self._environment.incarnations
+        current = [
+            server
+            for server in self._core.servers.all
+            if (address := server.info.control_address) in live
+            and server.incarnation == incarnations.get(address)
+        ]
+        return self._core.subscriptions.are_complete(current, max(1, len(live)))
+
+    def preferred_server(self, now: float) -> str:
+        """Return the name of the server that would get the next lookup."""
+        return self._environment.name_of(self._core.servers.order(now)[0].info)
+
+    # -------------------------------------------------------------------------- what a test does
+
+    def start(self, now: float, done: OnAcknowledged | None = None) -> None:
+        """Start the agent as after a power-on of its host. ``done`` gets the acknowledgement."""
+        self.stop(now)
+        self.is_running = True
+        self._dumps.dump(now)
+        self._report(now)
+        self._take_number(done)
+        self._discover(now)
+        self._flush(now)
+
+    def stop(self, now: float) -> None:
+        """Switch the host off. Its lookups end unanswered, and it keeps what an agent saves."""
+        if not self.is_running:
+            return
+        self.is_running = False
+        self._environment.timers.cancel(self._flush)
+        self._interface.close()
+        self._waiting.clear()
+        self._queries.give_up(now)
+        self._prepare_run()
+
+    def move(self, now: float, done: OnAcknowledged | None = None) -> None:
+        """Roam to the host's next underlay address, register it, and look the active peers up."""
+        underlay = self.identity.underlay
+        self.address = underlay[(underlay.index(self.address) + 1) % len(underlay)]
+        self._take_number(done)
+        self._interface.wake(now)
+        self._discover(now)
+        self._peers.on_move(now)
+        self._flush(now)
+
+    def register(
+        self,
+        now: float,
+        done: OnAcknowledged | None = None,
+        *,
+        only: str | None = None,
+        changes_weight: bool = False,
+    ) -> None:
+        """Register under a new nonce, which costs a log entry, and repeat that until it is stored.
+
+        The mapping stays the same, unless the host is NUMBERED or ``changes_weight``. With the name
+        of ``only`` one server, no other gets a copy. Raises KeyError if the host does not know it.
+        """
+        registration = self._core.registration
+        self._take_number(done, only)
+        if changes_weight:
+            is_default = registration.weight == DEFAULT_WEIGHT
+            registration.weight = DEFAULT_WEIGHT - 1 if is_default else DEFAULT_WEIGHT
+        registration.register_again(now)
+        self._register_now(now)
+        self._flush(now)
+
+    def renew(
+        self, now: float, done: OnAcknowledged | None = None, *, only: str | None = None
+    ) -> None:
+        """Send the present registration now, and repeat it. ``only`` is as in ``register``."""
+        self._await_acknowledgement(done, only)
+        self._register_now(now)
+        self._flush(now)
+
+    def look_up(
+        self,
+        now: float,
+        eid: IPAddress,
+        purpose: Purpose = Purpose.REFRESH,
+        done: Callable[[Answer], None] | None = None,
+        *,
+        only: str | None = None,
+        tenant: TenantId | None = None,
+    ) -> int:
+        """Start a lookup, which ends within about ``Settings.lookup_timeout_s``; return its nonce.
+
+        Args:
+            now: The current time.
+            eid: Any address, also the host's own.
+            purpose: REFRESH is a plain lookup. With CONTACT the peer is notified, and each becomes
+                the other's active peer. REVALIDATE is a linearizable read; the peer is notified.
+            done: Gets the answer, also after a timeout.
+            only: The name of the one server to ask. Raises KeyError if the host does not know it.
+            tenant: The tenant in which to ask, if that is not the host's own.
+        """
+        encoder = self._core.servers.encoder
+        if tenant is not None and tenant != self.identity.tenant:
+            encoder = RequestEncoder(replace(self._configuration, tenant=tenant))
+        nonce = self._environment.nonces.issue(now, purpose)
+        server = None if only is None else self._server_named(only)
+        self._queries.start(now, host_prefix(eid), nonce, encoder, server, done)
+        self._flush(now)
+        return nonce
+
+    def on_servers_configured(self, now: float) -> None:
+        """Use the servers that the environment has now. Tunnels to unchanged ones stay."""
+        self._core.servers.configure(self._environment.servers)
+        if self.is_running:
+            self._flush(now)
+
+    def spread_timers(self, now: float) -> None:
+        """Bring renewal and pings to random phases, as in a fleet that has run for long."""
+        wait_s = self._environment.rng.uniform(0, 0.9 * self._environment.settings.renew_s)
+        self._core.context.timers.hasten(now + wait_s, self._core.registration.send)
+        self._dumps.spread_pings(now)
+        self._flush(now)
+
+    def skip_outage(self, now: float, done: OnAcknowledged | None = None) -> None:
+        """Take the state that an agent has after ten minutes without a server."""
+        self._await_acknowledgement(done, None)
+        self._core.skip_outage(now)
+        self._flush(now)
+
+    # ------------------------------------------------------------------- input of the interface
+
+    def on_tunnel_datagram(self, now: float, source: IPv6Address, datagram: bytes) -> None:
+        """Handle a datagram from a server's LISP port, or b"" for any other packet in a tunnel."""
+        server = self._core.servers.at(source)
+        if server is None:
+            return
+        if datagram and (message := self._environment.reassembly.add(datagram, (self, source))):
+            self._on_message(now, server, message)
+        self._dumps.on_activity(now, server, is_handshake=False)
+        self._flush(now)
+
+    def on_handshake(self, now: float, source: IPv6Address) -> None:
+        """Handle a new session of the tunnel to a server."""
+        if server := self._core.servers.at(source):
+            self._dumps.on_activity(now, server, is_handshake=True)
+            self._flush(now)
+
+    def on_outside_answer(self, now: float, datagram: bytes) -> None:
+        """Handle a server's answer to a NAT probe or to a search."""
+        if datagram[0] == nat_probe.ANSWER:
+            self._core.discovery.on_answer(now, datagram)
+        else:
+            self._core.search.on_answer(now, datagram)
+        self._flush(now)
+
+    def _on_message(self, now: float, server: Server, data: bytes) -> None:
+        core = self._core
+        source = server.info.control_address
+        name = self._environment.name_of(server.info)
+        self._environment.observer.on_message(self.identity, name, data)
+        if data.startswith(assignments.MESSAGE):
+            if decoded := core.servers.received_assignment(now, source, data):
+                core.reports.on_message(now, *decoded)
+            return
+        received = core.servers.received(now, source, data)
+        if received is None:
+            return
+        if server.incarnation != UNKNOWN:
+            self._environment.on_incarnation(source, server.incarnation)
+        self._dispatch(now)  # A restarted server has lost the subscriptions before this message.
+        _, message = received
+        if isinstance(message, MapReply):
+            if not self._queries.on_reply(now, server, message):
+                core.lookups.on_reply(now, server, message)
+        elif core.registration.on_map_notify(now, message):
+            self._on_registration_answered(now, name, message)
+        elif message.records and not core.subscriptions.on_notify(now, server, message.records):
+            update = core.records.read(now, message.records)
+            self._peers.apply(now, update, server, self._active_s_after(message.nonce))
+            notification = Notification(now, name, message.nonce, message.records)
+            self._environment.observer.on_notification(self.identity, notification)
+
+    # ----------------------------------------------------------------------------- registration
+
+    def _take_number(self, done: OnAcknowledged | None, only: str | None = None) -> None:
+        self.number += 1
+        if self.identity.endpoint_kind is EndpointKind.NUMBERED:
+            assert self.number <= MAX_PORT, "a port has 16 bits"
+            self._core.registration.port = self.number
+        self._await_acknowledgement(done, only)
+
+    def _await_acknowledgement(self, done: OnAcknowledged | None, only: str | None) -> None:
+        server = None if only is None else self._server_named(only).info.control_address
+        self._core.registration.only = server
+        if done is not None:
+            self._waiting.append((self.number, done))
+
+    def _discover(self, now: float) -> None:
+        own = self.address
+        if self.identity.endpoint_kind is EndpointKind.BEHIND_NAT:
+            own = FIRST_PRIVATE_ADDRESS + self.identity.underlay.index(self.address)
+        self._core.attachment.underlay = (own,)
+        if self.identity.endpoint_kind.is_probed:
+            self._core.discovery.on_move(now)
+        else:
+            self._core.context.events.append(EndpointsDiscovered())
+
+    def _register_now(self, now: float) -> None:
+        """Skip the 5 ms in which an agent sets its tunnels' sources: they are no server's time."""
+        self._core.context.timers.hasten(now, self._core.registration.send)
+
+    def _on_registration_answered(self, now: float, server: str, notify: MapNotify) -> None:
+        number = self._stored_number(notify)
+        if not number:
+            return
+        acknowledgement = Acknowledgement(now, server, number)
+        if number == self.number:
+            self._core.registration.only = None
+        answered = [done for awaited, done in self._waiting if awaited <= number]
+        self._waiting = [(awaited, done) for awaited, done in self._waiting if awaited > number]
+        self._environment.observer.on_acknowledgement(self.identity, acknowledgement)
+        for done in answered:
+            done(acknowledgement)
+
+    def _stored_number(self, notify: MapNotify) -> int:
+        """Return the number of the registration that an answer shows as stored; 0 if unknown."""
+        if self.identity.endpoint_kind is EndpointKind.NUMBERED:
+            return number_in(notify.records)
+        core = self._core
+        if core.registration.acknowledged is None or core.discovery.is_discovering:
+            return 0
+        # The servers leave out an endpoint that the host has not proven yet.
+        locators = (locator for record in notify.records for locator in record.locators)
+        return self.number if any(each.address == self.address for each in locators) else 0
+
+    def _report(self, now: float) -> None:
+        digest = self._reported_digest
+        report = assignments.Report(0, __version__, (), digest, "", self.identity.tenant)
+        self._core.reports.set(now, report)
+
+    # ----------------------------------------------------------------------- events and output
+
+    def _server_named(self, name: str) -> Server:
+        servers = self._core.servers.all
+        return {self._environment.name_of(server.info): server for server in servers}[name]
+
+    def _active_s_after(self, nonce: int) -> float:
+        return self.active_s if purpose_of(nonce) is Purpose.CONTACT else 0.0
+
+    def _dispatch(self, now: float) -> None:
+        events = self._core.context.events
+        while events:
+            self._on_event(now, events.popleft())
+
+    def _on_event(self, now: float, event: CoreEvent) -> None:
+        match event:
+            case LookupFinished(lookup, update):
+                self._peers.apply(now, update, lookup.server, self._active_s_after(lookup.nonce))
+                # A lookup in another tenant has no refusal, because its records are rejected.
+                if update.refusal and is_confirmed(lookup.records):
+                    self._peers.on_unknown_prefix(now, lookup.prefix)
+                self._queries.finish(now, lookup.nonce, lookup.server, lookup.records)
+            case MappingExpired(key):
+                self._peers.on_expired(now, key)
+            case EndpointsDiscovered():
+                self._core.registration.on_endpoints_discovered(now)
+                self._register_now(now)
+            case _:
+                self._core.dispatch(now, event)
+
+    def _flush(self, now: float) -> None:
+        """Dispatch the events, run the timers that are due, and carry out what they ask for."""
+        assert self.is_running, f"{self.identity.name} is switched off"
+        context = self._core.context
+        self._apply_assignments(now)
+        self._dispatch(now)
+        while context.timers.run_next(now):
+            self._dispatch(now)
+        self._environment.timers.call_at(context.timers.deadline(), self._flush)
+        self._interface.configure(now, self._core.servers)
+        if context.effects.wake:
+            context.effects.wake.clear()
+            self._interface.wake(now)
+        replies = context.replies
+        context.replies = types.Replies()
+        for _, destination, probe in replies.probes:
+            self._interface.send_outside(destination, probe)
+        for server, message in replies.datagrams:
+            context.counters["messages"] += 1
+            for datagram in parts.split(message):
+                self._interface.send(now, server, datagram)
+
+    def _apply_assignments(self, now: float) -> None:
+        """Accept whatever the servers assign, and report that."""
+        answers = self._core.context.effects.answers
+        while answers:
+            answer = answers.pop()
+            if not answer.is_recorded and answer.assignment.digest() != self._reported_digest:
+                self._reported_digest = answer.assignment.digest()
+                self._report(now)
