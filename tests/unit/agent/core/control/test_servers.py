@@ -109,7 +109,7 @@ def test_agents_spread_their_preference_over_equally_good_servers() -> None:
 
 def test_a_silent_server_is_ranked_last_and_is_unresponsive_after_a_second() -> None:
     control = Control()
-    best = control.measured(0.04)
+    best = control.measured(0.04, 0.1, 0.1)  # An equally near server would be next anyway.
     control.lookups.start(1.0, TARGET, CONTACT + 5)
     assert control.order(1.05)[0] == best
     assert control.order(1.09)[-1] == best
