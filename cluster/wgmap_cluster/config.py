@@ -36,6 +36,7 @@ CONTROL_PORT = 51822
 MESH_PORT = 51821
 RAFT_PORT = 4343
 ETCD_PORT = 2379
+MAX_RESPONDERS = 8
 NO_MESH = 0  # the mesh port of a server on etcd
 DEFAULT_STATE_DIR = Path("/var/lib/wgmap")
 DEFAULT_OVERLAY = (ipaddress.IPv4Network("10.66.0.0/16"), ipaddress.IPv6Network("fd66::/64"))
@@ -64,6 +65,9 @@ class ServerSection(DocumentedSection):
     offline_after_s: float = Field(default=120.0, ge=5, le=86400)
     """A host or device is offline after this many seconds of silence. Keep it above four times the
     hosts' `control.keepalive_s`, and equal on all servers."""
+    responders: int = Field(default=1, ge=1, le=MAX_RESPONDERS)
+    """Number of processes that answer the agents. Each serves a part of the tenants on one core,
+    and keeps all tables in its memory. Release 0.3 refuses a file that has this key."""
 
 
 class ControlSection(DocumentedSection):
