@@ -19,6 +19,7 @@ from bench.runner import ROOT, Benchmark, Run
 from bench.samples import Origin, Record
 from wgmap.errors import WgmapError
 from wgmap.wg import kernel
+from wgmap_cluster.config import MAX_RESPONDERS
 
 NAMES = (
     "first_reply",
@@ -104,6 +105,15 @@ def select_cases(benchmark: Benchmark, chosen: Sequence[str]) -> Sequence[str]:
     return chosen or list(benchmark.cases)
 
 
+def check_takes_responders(name: str, *, is_published: bool) -> None:
+    """Raise UsageError unless a benchmark can be measured with several responders."""
+    if is_published:
+        raise click.UsageError("published results have one responder; leave out --responders")
+    if name == ALL or not load(name).takes_responders:
+        names = ", ".join(each for each in NAMES if load(each).takes_responders)
+        raise click.UsageError(f"--responders needs one of these benchmarks: {names}")
+
+
 def run_all(options: Sequence[str]) -> int:
     """Run every benchmark, even if some fail, and return the worst exit code.
 
@@ -128,6 +138,12 @@ def run_all(options: Sequence[str]) -> int:
 @click.option("--short", is_flag=True, help="Use tiny sizes, only to see that it works.")
 @click.option("--case", "chosen", multiple=True, help="Run only this case; may be repeated.")
 @click.option(
+    "--responders",
+    type=click.IntRange(1, MAX_RESPONDERS),
+    default=1,
+    help="Number of responders per server. Only results with one can be published.",
+)
+@click.option(
     "--out",
     type=click.Path(file_okay=False, path_type=Path),
     default=ROOT / "build/bench",
@@ -135,8 +151,15 @@ def run_all(options: Sequence[str]) -> int:
 )
 @click.option("--publish", is_flag=True, help="Also replace these cases in bench/results.")
 @click.option("--replot", is_flag=True, help="Measure nothing; show the data in bench/results.")
-def main(
-    *, name: str | None, short: bool, chosen: Sequence[str], out: Path, publish: bool, replot: bool
+def main(  # noqa: PLR0913  # one for each option
+    *,
+    name: str | None,
+    short: bool,
+    chosen: Sequence[str],
+    responders: int,
+    out: Path,
+    publish: bool,
+    replot: bool,
 ) -> None:
     """Run the benchmark NAME, or "all", as root. Without NAME, list the benchmarks.
 
@@ -148,6 +171,8 @@ def main(
         return
     if publish and (short or replot):
         raise click.UsageError("only a full measurement can be published")
+    if responders != 1:
+        check_takes_responders(name, is_published=publish or replot)
     if name == ALL:
         if chosen:
             raise click.UsageError("--case needs the name of one benchmark")
@@ -156,24 +181,30 @@ def main(
     benchmark = load(name)
     cases = select_cases(benchmark, chosen)
     out.mkdir(parents=True, exist_ok=True)
+    stem = out / (name if responders == 1 else f"{name}-{responders}-responders")
     if replot:
         records = [record for record in samples.read_published(name) if record.top_case in cases]
     else:
-        records = collect(measure(benchmark, cases, Run(short=short)), out / f"{name}.csv")
+        records = collect(
+            measure(benchmark, cases, Run(short, responders)), stem.with_suffix(".csv")
+        )
     if not records:
         raise click.ClickException("there are no samples of these cases")
     click.echo(report.format_table(records))
-    if benchmark.x_metric:
-        report.draw_lines(
-            out / f"{name}.png", benchmark.summary, records, benchmark.x_metric, benchmark.y_unit
-        )
-    else:
-        report.draw_plot(out / f"{name}.png", benchmark.summary, records)
-    click.echo(f"plot: {out / name}.png", err=True)
+    draw(benchmark, records, stem.with_suffix(".png"))
     if publish:
         samples.replace_cases(samples.RESULTS / f"{name}.csv", records)
     if not short and not replot and not check_targets(benchmark, records):
         sys.exit(MISSED)
+
+
+def draw(benchmark: Benchmark, records: Sequence[Record], path: Path) -> None:
+    """Draw a benchmark's kind of plot, and print where it is."""
+    if benchmark.x_metric:
+        report.draw_lines(path, benchmark.summary, records, benchmark.x_metric, benchmark.y_unit)
+    else:
+        report.draw_plot(path, benchmark.summary, records)
+    click.echo(f"plot: {path}", err=True)
 
 
 def collect(measurement: Iterator[Record], path: Path) -> list[Record]:

@@ -108,4 +108,5 @@ BENCHMARK = Benchmark(
             "election/leader killed", "election/election timeout", "pause in registrations", 3.0
         ),
     ],
+    takes_responders=True,
 )

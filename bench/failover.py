@@ -167,4 +167,5 @@ BENCHMARK = Benchmark(
         for name in FAULTS
         for metric in ("first reply", "lost")
     ],
+    takes_responders=True,
 )

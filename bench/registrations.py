@@ -28,7 +28,7 @@ def measure(change: Change, run: Run) -> Iterator[Sample]:
         for server in (leader, follower):  # The handshakes are not to be measured.
             fleet.call(Fleet.keep_registering, server, Change.NONE, 16, 2 * seconds)
         groups = {
-            f"all {role}s": [server.pids[role] for server in lab.file.servers]
+            f"all {role}s": [pid for name in lab.server_names for pid in lab.pids(name, (role,))]
             for role in ("replica", "responder")
         }
         for window in run.size((1, 16, 64, 1024) * 3, short=(4,)):
@@ -53,4 +53,5 @@ BENCHMARK = Benchmark(
         "committed": partial(measure, Change.NONCE),
         "changed": partial(measure, Change.WEIGHT),
     },
+    takes_responders=True,
 )

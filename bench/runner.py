@@ -29,10 +29,11 @@ class Run:
     """One run of a benchmark.
 
     A short run only shows that the benchmark works. It has tiny sizes and leaves priorities alone,
-    so its figures mean nothing.
+    so its figures mean nothing. ``responders`` is their number in each server.
     """
 
     short: bool
+    responders: int = 1
 
     def size(self, full: T, *, short: T) -> T:
         """Return a parameter's full value, or its reduced value in a short run."""
@@ -68,6 +69,7 @@ class Run:
         nats = [NatGroup(kind, (f"a{number}",)) for number, kind in enumerate(kinds, 1) if kind]
         with Lab(
             servers=servers,
+            responders=self.responders,
             agents=len(kinds),
             nats=nats,
             engine=engine,
@@ -118,6 +120,7 @@ class Benchmark:
 
     With ``x_metric``, its plot has a line for each other metric of the same unit, over that one.
     With ``y_unit`` too, the lines are the metrics of that unit, over a logarithmic axis.
+    ``takes_responders`` says that all its cases follow ``Run.responders``.
     """
 
     summary: str
@@ -125,3 +128,4 @@ class Benchmark:
     targets: Sequence[Target] = ()
     x_metric: str | None = None
     y_unit: str | None = None
+    takes_responders: bool = False

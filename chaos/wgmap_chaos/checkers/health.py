@@ -8,6 +8,7 @@ from wgmap_chaos.checkers.result import Result, Violation
 from wgmap_chaos.history.effect import Effect
 from wgmap_chaos.history.history import History
 from wgmap_chaos.history.records import Sample, Vanished
+from wgmap_chaos.lab.observation import role_of
 
 MAX_GROWTH_MB = 64.0
 MAX_GROWTH_FDS = 64
@@ -33,7 +34,8 @@ def _unexpected_exits(history: History) -> Iterator[Violation]:
 
 
 def _ends(effect: Effect, process: Vanished) -> bool:
-    return process.host in effect.targets and process.role.split()[0] in effect.roles
+    is_named = process.role in effect.roles or role_of(process.role) in effect.roles
+    return process.host in effect.targets and is_named
 
 
 def _tracebacks(history: History) -> Iterator[Violation]:

@@ -6,6 +6,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppres
 from pathlib import Path
 from random import Random
 
+from wgmap_chaos.faults import victims
 from wgmap_chaos.faults.fault import FaultType
 from wgmap_chaos.history.effect import Effect
 from wgmap_chaos.lab import removal, topology
@@ -60,10 +61,10 @@ class Group:
 
 
 @asynccontextmanager
-async def runs_out(lab: Lab, name: str, role: str) -> AsyncIterator[Effect]:
+async def runs_out(lab: Lab, name: str, process: str) -> AsyncIterator[Effect]:
     """Deny one process of a server further memory; the kernel may kill it."""
-    pid = lab.role_pid(name, role)
-    assert pid is not None, f"{role} runs"
+    pid = lab.role_pid(name, process)
+    assert pid is not None, f"{process} runs"
     group = Group(ROOT / f"wgmap-{topology.lab_id(lab.directory)}-{lab.unique_name()}")
 
     async def has_hit_limit() -> bool:
@@ -72,16 +73,17 @@ async def runs_out(lab: Lab, name: str, role: str) -> AsyncIterator[Effect]:
 
     try:
         group.fill(pid)
-        await until(has_hit_limit, f"{name}: the {role} gets no more memory")
-        yield Effect((name,), (role,), down=(name,))
+        await until(has_hit_limit, f"{name}: the {process} gets no more memory")
+        yield Effect((name,), (process,), down=(name,))
     finally:
         await group.end()
         if not removal.alive(pid):
-            await lab.wait_for_restart(name, role, pid)
+            await lab.wait_for_restart(name, process, pid)
 
 
 def _starve_any_process(lab: Lab, rng: Random) -> AbstractAsyncContextManager[Effect]:
-    return runs_out(lab, rng.choice(lab.server_names), rng.choice(ROLES))
+    name = rng.choice(lab.server_names)
+    return runs_out(lab, name, victims.process(lab, rng, name, rng.choice(ROLES)))
 
 
 def missing() -> str:

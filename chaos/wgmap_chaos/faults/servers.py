@@ -4,9 +4,8 @@ import asyncio
 import shutil
 import signal
 import tempfile
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from functools import partial
 from random import Random
 
 from wgmap_chaos.faults import processes, victims
@@ -35,25 +34,25 @@ def one_killed(lab: Lab, name: str) -> AbstractAsyncContextManager[Effect]:
 
 
 @asynccontextmanager
-async def process_killed(lab: Lab, name: str, role: str) -> AsyncIterator[Effect]:
+async def process_killed(lab: Lab, name: str, process: str) -> AsyncIterator[Effect]:
     """Kill one process of a server; its supervisor must start a new one."""
-    pid = lab.role_pid(name, role)
-    assert pid is not None, f"the {role} is running"
+    pid = lab.role_pid(name, process)
+    assert pid is not None, f"the {process} is running"
     await processes.kill([pid])
     try:
-        yield Effect((name,), (role,))
+        yield Effect((name,), (process,))
     finally:
-        await lab.wait_for_restart(name, role, pid)
+        await lab.wait_for_restart(name, process, pid)
 
 
 @asynccontextmanager
-async def paused(lab: Lab, name: str, roles: Sequence[str] = SERVER_ROLES) -> AsyncIterator[Effect]:
-    """Pause a server's processes with SIGSTOP: their sockets stay open, but are not read."""
-    pids = lab.pids(name, roles)
+async def paused(lab: Lab, name: str, process: str | None = None) -> AsyncIterator[Effect]:
+    """Pause one or all processes of a server with SIGSTOP: sockets stay open, but are not read."""
+    pids = [pid for each, pid in lab.processes(name).items() if pid and process in (None, each)]
     await processes.stop(pids)
     try:
         # A running supervisor replaces a child that stops sending heartbeats.
-        yield Effect((name,), () if "supervisor" in roles else tuple(roles), down=(name,))
+        yield Effect((name,), (process,) if process else (), down=(name,))
     finally:
         await processes.resume(pids)
 
@@ -138,17 +137,20 @@ async def wait_for_new_entries(lab: Lab, name: str) -> None:
 
 
 def _pause_anything(lab: Lab, rng: Random) -> AbstractAsyncContextManager[Effect]:
-    roles = rng.choice([SERVER_ROLES, ("replica",), ("responder",), ("admin",)])
-    return paused(lab, rng.choice(lab.server_names), roles)
+    role = rng.choice([None, "replica", "responder", "admin"])
+    name = rng.choice(lab.server_names)
+    return paused(lab, name, victims.process(lab, rng, name, role) if role else None)
 
 
-def _kill_process(name: str, role: str) -> FaultType:
-    inject = against(victims.any_server, partial(process_killed, role=role))
-    return FaultType(name, "servers", inject, servers=1)
+def _against_process(
+    name: str, role: str, action: Callable[[Lab, str, str], AbstractAsyncContextManager[Effect]]
+) -> FaultType:
+    """Return the fault that applies an action to any process of a role, on any server."""
 
+    def inject(lab: Lab, rng: Random) -> AbstractAsyncContextManager[Effect]:
+        server = rng.choice(lab.server_names)
+        return action(lab, server, victims.process(lab, rng, server, role))
 
-def _pause_process(name: str, role: str) -> FaultType:
-    inject = against(victims.any_server, partial(paused, roles=(role,)))
     return FaultType(name, "servers", inject, servers=1)
 
 
@@ -157,13 +159,13 @@ KINDS = (
     FaultType("kill the leader", "servers", against(victims.leader, one_killed)),
     FaultType("kill a majority", "servers", against(victims.majority, killed)),
     FaultType("kill all servers", "servers", against(victims.all_servers, killed)),
-    _kill_process("kill a responder", "responder"),
-    _kill_process("kill a replica", "replica"),
-    _kill_process("kill an admin process", "admin"),
+    _against_process("kill a responder", "responder", process_killed),
+    _against_process("kill a replica", "replica", process_killed),
+    _against_process("kill an admin process", "admin", process_killed),
     FaultType("stop a server", "servers", against(victims.any_server, paused)),
     FaultType("stop the leader", "servers", against(victims.leader, paused)),
-    _pause_process("stop a responder", "responder"),
-    _pause_process("stop a replica", "replica"),
+    _against_process("stop a responder", "responder", paused),
+    _against_process("stop a replica", "replica", paused),
     FaultType("stop a process for a minute", "servers", _pause_anything, hold_s=60.0),
     FaultType("reboot a server", "servers", against(victims.any_server, rebooted)),
     FaultType(

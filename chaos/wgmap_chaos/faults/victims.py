@@ -37,6 +37,11 @@ async def shuffled_servers(lab: Lab, rng: Random) -> list[str]:
     return rng.sample(lab.server_names, len(lab.server_names))
 
 
+def process(lab: Lab, rng: Random, server: str, role: str) -> str:
+    """Choose one of a server's processes with this role at random, and return its name."""
+    return rng.choice(list(lab.processes(server, (role,))))
+
+
 async def any_agent(lab: Lab, rng: Random) -> str:
     """Choose an agent at random."""
     return rng.choice(lab.agent_names)

@@ -9,7 +9,7 @@ class Effect:
 
     Attributes:
         targets: The hosts that it touches, by name.
-        roles: The processes of those hosts that it may end.
+        roles: The processes of those hosts that it may end: all of a role, or one by its name.
         data: Whether the flows from, to and through the targets may lose packets.
         down: The hosts that need no progress until the heal: they are dead, frozen or cut off.
         minority: The servers that run, and certainly reach no quorum.

@@ -59,6 +59,7 @@ def lab() -> None:
 
 @lab.command(params=list(QUALITY_OPTIONS))
 @click.option("--servers", default=3, show_default=True, help="Number of map servers.")
+@click.option("--responders", default=1, show_default=True, help="Number of responders per server.")
 @click.option("--agents", default=4, show_default=True, help="Number of agents.")
 @click.option("--hosts", default=0, show_default=True, help="Number of hosts that have not joined.")
 @click.option(
@@ -105,6 +106,7 @@ def lab() -> None:
 def up(  # noqa: PLR0913  # one for each option
     *,
     servers: int,
+    responders: int,
     agents: int,
     hosts: int,
     engine: Engine,
@@ -131,6 +133,7 @@ def up(  # noqa: PLR0913  # one for each option
             agents,
             quality,
             nats=nats,
+            responders=responders,
             hosts=hosts,
             engine=engine,
             group=group,

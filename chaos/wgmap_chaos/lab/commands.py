@@ -7,7 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TypeVar
 
-from wgmap.errors import ConflictError, NotFoundError
+from wgmap.errors import ConfigError, ConflictError, NotFoundError
 from wgmap_chaos.lab import (
     devices,
     discovery,
@@ -29,6 +29,7 @@ from wgmap_chaos.lab.settings import etcd_cluster
 from wgmap_chaos.lab.topology import Engine, GroupOptions, Host, NatGroup, Node, Topology
 from wgmap_chaos.lab.underlay import RELAY_NAME, Underlay
 from wgmap_chaos.lab.waiting import Deadline
+from wgmap_cluster.config import MAX_RESPONDERS
 
 UP_TIMEOUT_S = 120.0
 EXTRA_HOST_S = 4.0  # added to the timeout for each host beyond DEFAULT_HOSTS
@@ -44,6 +45,7 @@ def up(  # noqa: PLR0913  # the options of `lab up`
     environments: Environments = environment.nothing,
     nats: Sequence[NatGroup] = (),
     *,
+    responders: int = 1,
     hosts: int = 0,
     engine: Engine = Engine.EMBEDDED,
     group: GroupOptions | None = None,
@@ -54,13 +56,20 @@ def up(  # noqa: PLR0913  # the options of `lab up`
 ) -> Inventory:
     """Create a lab and leave it running; undo everything if that fails.
 
-    ``environments`` supplies extra environment variables for each host's daemon, and ``hosts`` is
-    the number of hosts that have not joined. Raises ConfigError for numbers out of bounds,
-    ConflictError if the directory has a lab already, and LabError.
+    ``environments`` supplies extra environment variables for each host's daemon, ``responders`` is
+    their number in each server, and ``hosts`` is the number of hosts that have not joined. Raises
+    ConfigError for numbers out of bounds, ConflictError if the directory has a lab already, and
+    LabError.
     """
+    if not 1 <= responders <= MAX_RESPONDERS:
+        raise ConfigError(f"--responders must be 1 to {MAX_RESPONDERS}, not {responders}")
     topology = topologies.plan(directory, servers, agents, nats, hosts, engine, group=group)
     topology = replace(
-        topology, is_patient=is_patient, is_signed=is_signed, signed_agents=signed_agents
+        topology,
+        responders=responders,
+        is_patient=is_patient,
+        is_signed=is_signed,
+        signed_agents=signed_agents,
     )
     if no_udp:
         topology = replace(topology, no_udp=tuple(_select(_clients(topology), no_udp)))

@@ -35,14 +35,14 @@ class HostEntry(_Entry):
     underlay_port: str
     control_interface: str
     control: ipaddress.IPv6Address
-    pids: Pids  # of wgmap's own processes, by role
+    pids: Pids  # of wgmap's own processes, by name: the role, or "responder-1" and so on
     wireguard: Pids  # of wireguard-go, by interface; null with the kernel's WireGuard
     state_dir: Path
     config: Path
 
 
 class ServerEntry(HostEntry):
-    """A map server; its pids are those of supervisor, replica and responder."""
+    """A map server; its pids are those of supervisor, replica, responders and admin process."""
 
     underlay: ipaddress.IPv4Address | ipaddress.IPv6Address
     mesh: ipaddress.IPv6Address

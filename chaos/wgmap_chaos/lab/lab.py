@@ -32,11 +32,11 @@ from wgmap_chaos.lab.environment import Environments
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.etcd.cluster import EtcdCluster
 from wgmap_chaos.lab.gateways import FloatingAddress
-from wgmap_chaos.lab.inventory import AgentEntry, BareHost, GroupEntry, Inventory, ServerEntry
+from wgmap_chaos.lab.inventory import AgentEntry, BareHost, GroupEntry, Inventory, Pids, ServerEntry
 from wgmap_chaos.lab.mover import Mover
 from wgmap_chaos.lab.namespace import Namespace
 from wgmap_chaos.lab.netem import Quality
-from wgmap_chaos.lab.observation import SERVER_ROLES
+from wgmap_chaos.lab.observation import SERVER_ROLES, role_of
 from wgmap_chaos.lab.ping import first_reply_ms
 from wgmap_chaos.lab.settings import etcd_cluster
 from wgmap_chaos.lab.topology import Engine, GroupOptions, NatGroup, Paths, Topology
@@ -61,6 +61,7 @@ class Lab:
         directory: Path | None = None,
         *,
         servers: int = 3,
+        responders: int = 1,
         agents: int = 4,
         hosts: int = 0,
         nats: Sequence[NatGroup] = (),
@@ -81,6 +82,7 @@ class Lab:
         self._up = partial(
             commands.up,
             servers=servers,
+            responders=responders,
             agents=agents,
             hosts=hosts,
             nats=nats,
@@ -204,13 +206,19 @@ class Lab:
 
     def pids(self, name: str, roles: Collection[str] = SERVER_ROLES) -> list[int]:
         """Return the live processes of a server that have one of these roles."""
-        netns = self.netns(name)
-        pids = observation.server_pids(netns, self.paths.state(name))
-        return [pid for role, pid in pids.items() if role in roles and pid is not None]
+        return [pid for pid in self.processes(name, roles).values() if pid is not None]
 
-    def role_pid(self, name: str, role: str) -> int | None:
-        """Return the pid of one process of a server, or None if it is not running."""
-        return next(iter(self.pids(name, (role,))), None)
+    def processes(self, name: str, roles: Collection[str] = SERVER_ROLES) -> Pids:
+        """Return the pids of a server's processes with these roles, by name; None if one is down.
+
+        A process is named after its role, and further responders "responder-1" and so on.
+        """
+        pids = observation.server_pids(self.netns(name), self.paths.state(name))
+        return {process: pid for process, pid in pids.items() if role_of(process) in roles}
+
+    def role_pid(self, name: str, process: str) -> int | None:
+        """Return the pid of a server's process of this name, or None if it is not running."""
+        return self.processes(name).get(process)
 
     def start_servers(self, *names: str) -> None:
         """Start the named servers, or all, unless they are running; wait until they answer."""
@@ -427,7 +435,9 @@ class Lab:
         index: int = deadline.wait(caught_up, lambda: f"{name} catches up")["applied_index"]
 
         def reports() -> Any:
-            return (self._get(name, "/v1/counters") or {}).get("responders") or [{}]
+            reported = (self._get(name, "/v1/counters") or {}).get("responders") or []
+            silent = len(self.processes(name, ("responder",))) - len(reported)
+            return reported + silent * [{}]
 
         def has_delivered(report: dict[str, int]) -> bool:
             if report.get("index", 0) < index:
@@ -436,7 +446,7 @@ class Lab:
 
         deadline.wait(
             lambda: all(map(has_delivered, reports())),
-            lambda: f"the responder of {name} delivers the index {index}: {reports()}",
+            lambda: f"the responders of {name} deliver the index {index}: {reports()}",
         )
         return index
 
@@ -494,10 +504,10 @@ class Lab:
 
         await until(is_registered, f"{name} is registered")
 
-    async def wait_for_restart(self, name: str, role: str, old_pid: int) -> None:
+    async def wait_for_restart(self, name: str, process: str, old_pid: int) -> None:
         """Wait until a server's supervisor has replaced one of its processes."""
         await until_true(
-            lambda: self.role_pid(name, role) not in (None, old_pid), f"{name}: a new {role}"
+            lambda: self.role_pid(name, process) not in (None, old_pid), f"{name}: a new {process}"
         )
 
     async def delete_interfaces(self, netns: str, interfaces: Iterable[str]) -> None:

@@ -86,14 +86,23 @@ def wireguard_pids(interfaces: Iterable[str]) -> list[int]:
     return [pid for pid in map(wireguard_pid, interfaces) if pid is not None]
 
 
+def role_of(process: str) -> str:
+    """Return the role of a process with a name such as "responder-1" or "wireguard ctl"."""
+    return process.replace("-", " ").partition(" ")[0]
+
+
 def server_pids(netns: str, state_dir: Path) -> dict[str, int | None]:
-    """Return a server's pids by role from its supervisor's file; None for those that are gone."""
+    """Return a server's pids by name from its supervisor's file; None for those that are gone.
+
+    The names are ``SERVER_ROLES``, followed by those of further responders, such as "responder-1".
+    """
     written: Any = {}
     with suppress(OSError, ValueError):
         written = json.loads((state_dir / "pids.json").read_bytes())
     if not isinstance(written, dict):
         written = {}
-    return {role: _pid_if_alive(netns, written.get(role)) for role in SERVER_ROLES}
+    names = [*SERVER_ROLES, *(name for name in written if role_of(name) in SERVER_ROLES)]
+    return {name: _pid_if_alive(netns, written.get(name)) for name in dict.fromkeys(names)}
 
 
 def agent_pid(netns: str, config: Path) -> int | None:

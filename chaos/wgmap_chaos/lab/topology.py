@@ -302,6 +302,7 @@ class Topology:
     group: Group | None = None
     no_udp: tuple[Host, ...] = ()  # hosts that start without UDP; with any, the servers offer TLS
     is_patient: bool = False  # A stall of a few seconds ends no leadership and no lease.
+    responders: int = 1  # of each server, at the start
     is_signed: bool = False  # The agents join with signed invitations.
     signed_agents: int = 0  # In an unsigned lab, the last agents may form SIGNED_TENANT.
 

@@ -41,6 +41,7 @@ class NotJudgedError(WgmapError):
 @click.option("--seed", type=int, help="Override the scenario's seed.")
 @click.option("--engine", type=ENGINES, help="Override the servers' engine.")
 @click.option("--servers", type=int, help="Override the number of servers.")
+@click.option("--responders", type=int, help="Override the number of responders per server.")
 @click.option("--agents", type=int, help="Override the number of agents.")
 @click.option("--minutes", type=float, help="Play further rounds for this long.")
 @click.option("--rounds", metavar="NUMBERS", help="Play only these rounds, such as 7 or 1-20,33.")

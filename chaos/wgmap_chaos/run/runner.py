@@ -151,6 +151,7 @@ def _lab(recorder: file.Recorder, scenario: Scenario) -> Iterator[Lab]:
         lab = Lab(
             directory,
             servers=settings.servers,
+            responders=settings.responders,
             agents=settings.agents + settings.signed_agents,
             signed_agents=settings.signed_agents,
             hosts=customer.HOSTS if settings.shared_gateway else 0,

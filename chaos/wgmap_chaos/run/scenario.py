@@ -13,6 +13,7 @@ from wgmap.config import Section
 from wgmap_chaos.checkers.all import NAMES
 from wgmap_chaos.lab.topology import Engine, GroupOptions, NatGroup
 from wgmap_chaos.workloads.attacks import MAX_PREFIXES
+from wgmap_cluster.config import MAX_RESPONDERS
 
 BUILT_IN = Path(__file__).with_name("scenarios")
 
@@ -35,6 +36,7 @@ class RunSection(Section):
     engine: Annotated[Engine, Field(strict=False)] = Engine.EMBEDDED
     minutes: Annotated[float, Field(ge=0, le=24 * 60)] = 0.0  # of further rounds
     servers: Annotated[int, Field(ge=1, le=9)] = 3
+    responders: Annotated[int, Field(ge=1, le=MAX_RESPONDERS)] = 1  # of each server
     agents: Annotated[int, Field(ge=0, le=40)] = 3
     signed_agents: Literal[0, 2] = 0  # further agents, in a signed tenant of their own
     nat: tuple[NatField, ...] = ()  # as in ``lab up --nat``: "a2,a3=keep"

@@ -85,7 +85,24 @@ def test_publishing_replaces_only_the_measured_cases(invoke: Invoke) -> None:
     assert cases == ["slow"] * 2 + ["fast"] * 4
 
 
-@pytest.mark.parametrize("options", [("--case", "other"), ("--short", "--publish")])
+def test_results_with_several_responders_are_kept_apart_and_never_published(
+    invoke: Invoke, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def count(run: Run) -> Iterator[Sample]:
+        yield Sample("server", "responders", run.responders, "processes")
+
+    benchmark = Benchmark("A summary", {"count": count}, takes_responders=True)
+    monkeypatch.setattr(cli, "load", lambda _: benchmark)
+    assert invoke("--responders=2", "--publish").exit_code == 2
+    assert invoke("--responders=2").exit_code == 0
+    [path] = tmp_path.rglob("*.csv")
+    assert path == tmp_path / "out/failover-2-responders.csv"
+    assert [record.sample.value for record in samples.read_csv(path)] == [2]
+
+
+@pytest.mark.parametrize(
+    "options", [("--case", "other"), ("--short", "--publish"), ("--responders=2", "--case=fast")]
+)
 def test_invalid_options_exit_with_code_2(invoke: Invoke, options: tuple[str, ...]) -> None:
     assert invoke(*options).exit_code == 2
 

@@ -302,6 +302,23 @@ def test_a_process_exit_is_a_violation_unless_a_fault_of_the_same_round_declares
     assert health.check(told(played, sample(1.0), ended)).word == word
 
 
+@pytest.mark.parametrize(
+    ("declared", "process", "word"),
+    [
+        ("responder", "responder-1", "held"),
+        ("responder-1", "responder-1", "held"),
+        ("responder-1", "responder", "BROKEN"),
+        ("responder-1", "responder-2", "BROKEN"),
+    ],
+)
+def test_the_death_of_a_further_responder_may_end_no_other(
+    declared: str, process: str, word: str
+) -> None:
+    played = rounds(Effect(("ms1",), (declared,)), ())
+    ended = Vanished(host="ms1", role=process, pid=7, seen=101, missed=102)
+    assert health.check(told(played, sample(1.0), ended)).word == word
+
+
 def test_tracebacks_and_leaks_of_memory_or_file_descriptors_are_violations() -> None:
     history = told(*(sample(at, 50.0 + at, 20 + at) for at in range(130)))
     history.add(Logged(host="ms1", text="Traceback (most recent call last)"))

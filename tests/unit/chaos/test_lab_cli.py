@@ -66,6 +66,7 @@ def test_lab_up_uses_its_default_sizes_and_parses_nat_options(
         4,
         Quality(),
         nats=nats,
+        responders=1,
         hosts=0,
         engine=Engine.EMBEDDED,
         group=None,
