@@ -1,6 +1,7 @@
 """Real agents and responders, while the prefixes of a group move between its members."""
 
 from ipaddress import ip_address, ip_network
+from unittest.mock import ANY, Mock, call
 
 import pytest
 
@@ -90,6 +91,20 @@ def test_traffic_follows_the_floating_address_with_one_log_write(
     assert (lab.holder, lab.writes) == ("a2", 1)
     assert not lab.problems(lab.second)
     lab.assert_served_by(lab.second)
+
+
+def test_the_claims_of_many_failovers_reach_all_servers(monkeypatch: pytest.MonkeyPatch) -> None:
+    lab = Pair(has_address=True)
+    claim = encode(Heartbeat(True, Claim.NEW_ADDRESS))
+    spies = [Mock(wraps=server.on_lisp) for server in lab.servers]
+    for server, spy in zip(lab.servers, spies, strict=True):
+        monkeypatch.setattr(server, "on_lisp", spy)
+    for former, successor in [(lab.first, lab.second), (lab.second, lab.first)] * 10:
+        former.set_group_address(has_address=False)
+        successor.set_group_address(has_address=True)
+        lab.run(5)
+        assert lab.holder == successor.name
+    assert all(call(ANY, claim) in spy.call_args_list for spy in spies)
 
 
 def test_a_former_holder_and_its_successor_exchange_the_prefixes_in_their_tunnel() -> None:

@@ -62,7 +62,7 @@ class Holding:
         self._address_since = NEVER
         self._is_address_new = False  # The servers have not yet given us the prefixes for it.
         self._claimed_at = -NEVER
-        self._claims = 0
+        self._turn = 0  # selects the server of a claim
         self._can_serve = True
         self._is_displaced = False  # We have the address, but another member took the prefixes.
 
@@ -175,9 +175,12 @@ class Holding:
             candidates = self._witnesses(now)
         if not candidates:
             return
-        self._claims = self._claims + 1 if now - self._claimed_at < RECENT_S else 0
+        if now - self._claimed_at < RECENT_S:
+            self._turn += 1
+        else:  # All tenants of a shared gateway claim at once, and must not all ask one server.
+            self._turn = self._context.rng.randrange(len(candidates))
         self._claimed_at = now
-        server = candidates[self._claims % len(candidates)]
+        server = candidates[self._turn % len(candidates)]
         self._context.replies.datagrams.append((server, holding.encode(Heartbeat(True, claim))))
 
     def _witnesses(self, now: float) -> list[IPv6Address]:
