@@ -6,12 +6,17 @@ fleets with tunnels in the published case ``sizing`` of ``server_scale``. Contac
 messages of shared gateways cost as much as in the case ``batches`` of ``lookups``, because a server
 near its limit is busy. Contacts and polls are shared out among the servers; the others are not.
 
+The machines are sized for the busiest minute after one server's death. The survivors then also
+replace its subscriptions, which is several times their usual work for lookups. Several responders
+divide the work by the ratios of the benchmark ``responders``.
+
 The one server of ``server_scale`` also got all renewals and registrations, which a cluster shares
 out. The line probably overestimates CPU time for larger fleets for another reason too: a busy
 process is woken less often per message. It knows nothing of the kernel's WireGuard.
 """
 
 from collections.abc import Callable
+from enum import Enum, auto
 from functools import cache
 from statistics import median
 from typing import NamedTuple
@@ -20,6 +25,7 @@ from bench.samples import Series, group, read_published
 from wgmap.protocol.holding import HEARTBEAT_S
 from wgmap.protocol.shared_gateways import SEATS
 from wgmap_agent.core.control.registration import MAX_RETRY_S
+from wgmap_agent.core.control.subscriptions import WANTED_SERVERS
 from wgmap_agent.gateway.client import POLL_INTERVAL_S
 
 SMALL_RUN = 1_000  # agents
@@ -28,25 +34,48 @@ SERVER_PROCESSES = ("supervisor", "replica", "responder", "admin")
 PROCESSES = (*SERVER_PROCESSES, "wireguard-go")
 TENANTS_IN_LARGE_RUN = 100_000  # in ``large_cluster``
 TENANTS_MEASURED = 30  # in the case ``tenants`` of ``devices``
+RESPONDER_COUNTS = (1, 2, 4)  # in ``responders``
 
-# The assumed behaviour of an average agent. It makes 20 first contacts an hour, and renews 20
-# mappings an hour, each for half the cost of a first contact.
-CONTACTS_PER_HOUR = 20 + 20 / 2
+# The assumed behaviour of an average agent. Half of its peers stay for hours, and are renewed.
+CONTACTS_PER_HOUR = 20
+RENEWALS_PER_HOUR = 20
+PEERS = 20  # to which it has a tunnel at any time
 MOVES_PER_DAY = 2
-# WireGuard's assumed time for a contact, relative to the responder's for one that comes singly.
-WIREGUARD_PER_CONTACT = 1.0
-HEADROOM = 2  # for subscriptions, which idle agents lack, and for a crowd after an outage
+# The part of a dead server's subscriptions that are replaced in the busiest minute, as seen by the
+# busiest survivor. ``tests/sim/test_server_load.py`` checks it, also for agents of release 0.3.
+REPLACED_IN_A_MINUTE = 0.7
+# WireGuard's assumed time, relative to the responder's for a contact that comes singly, and for a
+# lookup in a batch.
+WIREGUARD_FACTOR = 1.0
+ADVISED_LOAD = 0.75  # of the busiest responder's core; beyond it, more responders are advised
+HEADROOM = 2  # for the memory of subscriptions, and for a crowd after an outage
 MIN_CORES = 2
 MIN_MEMORY_GB = 2
 PAIR_TENANTS = 250  # the planned size of a shared gateway
 PAIR_CORES = 8  # of each of its machines
 
 
+class Phase(Enum):
+    """The state of a cluster, which decides the load of its busiest server."""
+
+    NORMAL = auto()
+    ONE_DOWN = auto()  # after the dead server's subscriptions have been replaced
+    FAILOVER = auto()  # the busiest minute after a server's death
+
+
+class Requests(NamedTuple):
+    """The requests of one agent that one server gets in a second."""
+
+    contacts: float
+    lookups: float  # without those of contacts
+
+
 class Needs(NamedTuple):
     """The resources that each server of a cluster uses, and the time for all agents to return."""
 
+    responders: int
     cores: float
-    responder_share: float  # of the one core that the responder can use; part of ``cores``
+    responder_share: float  # of the one core that the busiest responder can use; part of ``cores``
     replica_share: float  # likewise
     memory_gb: float
     outgoing_mbit_per_s: float
@@ -54,8 +83,8 @@ class Needs(NamedTuple):
 
     @property
     def machine(self) -> tuple[int, int]:
-        """The cores and gigabytes to buy."""
-        cores = _round_up(HEADROOM * self.cores, MIN_CORES)
+        """The cores and gigabytes to buy. The responders get at most half of the cores."""
+        cores = _round_up(max(HEADROOM * self.cores, 2 * self.responders), MIN_CORES)
         return cores, _round_up(HEADROOM * self.memory_gb, MIN_MEMORY_GB)
 
 
@@ -67,8 +96,25 @@ class PairNeeds(NamedTuple):
     failover_s: float
 
 
-def estimate(agents: int, servers: int) -> Needs:
-    """Estimate each server's CPU, memory and bandwidth for these numbers of agents and servers."""
+def requests_per_s(servers: int, phase: Phase) -> Requests:
+    """Return the requests that the busiest of two or more equally near servers gets of an agent."""
+    alive = servers if phase is Phase.NORMAL else servers - 1
+    # Both ends of a contact subscribe at a second server. Subscriptions last for the TTL, an hour.
+    lookups_per_hour = 2 * CONTACTS_PER_HOUR + RENEWALS_PER_HOUR
+    lookups = lookups_per_hour / 3600 / alive
+    if phase is Phase.FAILOVER:
+        lost_subscriptions = PEERS * WANTED_SERVERS / servers
+        lookups += lost_subscriptions / alive * REPLACED_IN_A_MINUTE / 60
+    return Requests(CONTACTS_PER_HOUR / 3600 / alive, lookups)
+
+
+def estimate(
+    agents: int, servers: int, responders: int = 1, phase: Phase = Phase.FAILOVER
+) -> Needs:
+    """Estimate the CPU, memory and bandwidth of the busiest server, by default at its worst.
+
+    ``responders`` is one of RESPONDER_COUNTS. Several need many tenants of similar size.
+    """
     scale = _published("server_scale")
 
     def extrapolate(metric: str) -> float:
@@ -76,24 +122,52 @@ def estimate(agents: int, servers: int) -> Needs:
         large = median(scale[f"sizing/idle/{LARGE_RUN:,} agents", metric])
         return large + (large - small) / (LARGE_RUN - SMALL_RUN) * (agents - LARGE_RUN)
 
-    processes = [
-        name for name in PROCESSES if (f"sizing/idle/{SMALL_RUN:,} agents", f"{name} load") in scale
+    others = [
+        name
+        for name in PROCESSES
+        if name != "responder" and (f"sizing/idle/{SMALL_RUN:,} agents", f"{name} load") in scale
     ]
-    contacts_per_s = agents * CONTACTS_PER_HOUR / 3600 / servers
+    requests = requests_per_s(servers, phase)
+    contacts_per_s = agents * requests.contacts
     moves_per_s = agents * MOVES_PER_DAY / 86_400
+    lookup_cores = agents * requests.lookups * _cost_s("lookup")
     single_contact_us = median(_published("lookups")["contacts/100,000 peers", "processor time"])
-    idle_cores = sum(extrapolate(f"{process} load") for process in processes) / 100
-    wireguard_cores = contacts_per_s * WIREGUARD_PER_CONTACT * single_contact_us / 1e6
+    wireguard_cores = WIREGUARD_FACTOR * (contacts_per_s * single_contact_us / 1e6 + lookup_cores)
     # A responder only applies the moves that came to another server, so this is an upper bound.
-    responder_cores = contacts_per_s * _cost_s("contact") + moves_per_s * _cost_s("move")
+    move_cores = moves_per_s * _cost_s("move")
+    request_cores = contacts_per_s * _cost_s("contact") + lookup_cores + move_cores
+    single_responder_cores = extrapolate("responder load") / 100 + request_cores
+    responder_cores = single_responder_cores * responder_ratio(responders, "time of all")
     replica_cores = moves_per_s * _cost_s("move", "replica")
+    idle_cores = sum(extrapolate(f"{process} load") for process in others) / 100
+    memory_mb = sum(extrapolate(f"{process} memory") for process in others)
     return Needs(
+        responders=responders,
         cores=idle_cores + wireguard_cores + responder_cores + replica_cores,
-        responder_share=extrapolate("responder load") / 100 + responder_cores,
+        responder_share=single_responder_cores * responder_ratio(responders, "time of the busiest"),
         replica_share=extrapolate("replica load") / 100 + replica_cores,
-        memory_gb=sum(extrapolate(f"{process} memory") for process in processes) / 1000,
+        memory_gb=(memory_mb + responders * extrapolate("responder memory")) / 1000,
         outgoing_mbit_per_s=extrapolate("outgoing traffic"),
         return_s=return_s(agents, median(scale[f"sizing/queue/{LARGE_RUN:,} agents", "rate"])),
+    )
+
+
+def advise(agents: int, servers: int) -> Needs:
+    """Return the needs with the fewest responders that keep to ADVISED_LOAD, or else the most."""
+    choices = [estimate(agents, servers, responders) for responders in RESPONDER_COUNTS]
+    return next((needs for needs in choices if needs.responder_share <= ADVISED_LOAD), choices[-1])
+
+
+def responder_ratio(responders: int, metric: str) -> float:
+    """Return a metric of the benchmark ``responders`` as a multiple of a single responder's.
+
+    The worst kind of message counts.
+    """
+    measured = _published("responders")
+    kinds = {case.rpartition("/")[0] for case, _ in measured}
+    return max(
+        median(measured[f"{kind}/{responders}", metric]) / median(measured[f"{kind}/1", metric])
+        for kind in kinds
     )
 
 
@@ -121,18 +195,23 @@ def memory_for_tenants(tenants: int) -> tuple[float, int]:
     return in_use_gb, _round_up(HEADROOM * in_use_gb, MIN_MEMORY_GB)
 
 
-def core_limits(servers: int) -> dict[str, int]:
-    """Return for each server process the number of agents that saturates its one core."""
-    return {
-        "responder": _agents_that_fill(lambda agents: estimate(agents, servers).responder_share),
-        "replica": _agents_that_fill(lambda agents: estimate(agents, servers).replica_share),
-    }
+def responder_limit(servers: int, responders: int) -> int:
+    """Return the number of agents that fills the busiest responder's core in a failover."""
+    return _agents_that_fill(lambda agents: estimate(agents, servers, responders).responder_share)
+
+
+def replica_limit(servers: int) -> int:
+    """Return the number of agents that fills the replica's core."""
+    return _agents_that_fill(lambda agents: estimate(agents, servers).replica_share)
 
 
 def idle_tenant_share(servers: int) -> float:
-    """Return the part of each responder's core that an idle tenant of a shared gateway takes."""
+    """Return the part of a single responder's core that an idle tenant of a shared gateway takes.
+
+    One of the servers is down.
+    """
     heartbeats_per_s = len(SEATS) / HEARTBEAT_S
-    polls_per_s = len(SEATS) / POLL_INTERVAL_S / servers
+    polls_per_s = len(SEATS) / POLL_INTERVAL_S / (servers - 1)
     return heartbeats_per_s * _cost_s("heartbeat") + polls_per_s * _cost_s("poll")
 
 

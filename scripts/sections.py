@@ -14,7 +14,8 @@ from wgmap.wg.userspace import MAX_PEERS
 from wgmap_agent.config import DataSection
 from wgmap_agent.core.settings import Settings
 from wgmap_agent.gateway.core import MAX_DEVICES
-from wgmap_cluster.config import ETCD_PORT, ControlSection, MeshSection
+from wgmap_cluster.config import ETCD_PORT, ControlSection, MeshSection, ServerSection
+from wgmap_cluster.replica.presence import MAX_HEARD, PRESENCE_TICK_S
 from wgmap_cluster.runtime.rate_limit import TENANT_SHARE
 from wgmap_cluster.setup.api_setup import PORT as API_PORT
 from wgmap_cluster.state.capacity import (
@@ -36,6 +37,8 @@ sys.path.append(str(ROOT))  # The package bench is not installed.
 
 from bench import sizing  # noqa: E402
 from bench.samples import KERNEL_BACKEND, group, read_published  # noqa: E402
+
+SIZED_SERVERS = 3
 
 
 def table(head: tuple[str, ...], rows: Iterable[tuple[str, ...]]) -> str:
@@ -514,21 +517,25 @@ def _paper() -> str:
     return table(("figure", "the paper", "our medians", "benchmark and case"), rows)
 
 
+def _advised_sizes() -> dict[int, sizing.Needs]:
+    """Return the needs of three servers by the number of agents, up to the most that they carry."""
+    limit = sizing.responder_limit(SIZED_SERVERS, max(sizing.RESPONDER_COUNTS))
+    sizes = (sizing.SMALL_RUN, 10_000, sizing.LARGE_RUN, 30_000, 50_000, 100_000)
+    fleets = (*(size for size in sizes if size < limit), limit)
+    return {agents: sizing.advise(agents, SIZED_SERVERS) for agents in fleets}
+
+
 def _sizing() -> str:
     rows = []
-    servers = 3
-    limit = min(sizing.core_limits(servers).values())
-    sizes = (sizing.SMALL_RUN, 10_000, sizing.LARGE_RUN, 50_000, 100_000)
-    for agents in (*(size for size in sizes if size < limit), limit):
-        needs = sizing.estimate(agents, servers)
+    for agents, needs in _advised_sizes().items():
         cores, memory_gb = needs.machine
         basis = "interpolated" if agents < sizing.LARGE_RUN else "**extrapolated**"
         rows.append(
             (
                 f"{agents:,}",
-                f"{servers}, with {cores} cores and {memory_gb} GB each",
+                f"{SIZED_SERVERS}, with {cores} cores and {memory_gb} GB each",
+                str(needs.responders),
                 f"{needs.cores:.1f}",
-                f"{100 * needs.responder_share:.0f} %",
                 f"{needs.memory_gb:.1f} GB",
                 f"{needs.outgoing_mbit_per_s:.1f} Mbit/s",
                 f"{math.ceil(needs.return_s / 60)} min",
@@ -538,36 +545,70 @@ def _sizing() -> str:
     head = (
         "agents",
         "servers to buy",
-        "CPU cores in use",
-        "load of the responder",
+        "responders",
+        "CPU cores in use, in a failover",
         "memory in use",
-        "outgoing traffic",
+        "idle outgoing traffic",
         "time to re-register all agents",
-        "basis",
+        "idle cost",
     )
     return table(head, rows)
 
 
+def _responder_load() -> str:
+    rows = []
+    for agents, advised in _advised_sizes().items():
+        phases = (
+            sizing.estimate(agents, SIZED_SERVERS, advised.responders, phase)
+            for phase in sizing.Phase
+        )
+        loads = (f"{100 * needs.responder_share:.0f} %" for needs in phases)
+        rows.append((f"{agents:,}", str(advised.responders), *loads))
+    phases_head = ("all servers up", "one server down", "the busiest minute of the failover")
+    return table(("agents", "responders", *phases_head), rows)
+
+
+def _responders() -> str:
+    results = _Results("responders", "batches/")
+    rows = []
+    for case in results.cases:
+        kind, responders = case.split("/")
+        cells = []
+        for metric in ("time of the busiest", "time of all"):
+            time_us = results.median(case, metric)
+            cells += [f"{time_us:,.0f} µs", f"{time_us / results.median(f'{kind}/1', metric):.2f}"]
+        rows.append((kind, responders, *cells))
+    return results.table(("one", "responders", "the busiest", "ratio", "all", "ratio"), rows)
+
+
 def _first_limit() -> str:
-    full_at = sizing.core_limits(servers=3)
-    role = min(full_at, key=full_at.__getitem__)
-    in_core = f"the {role}'s core, which is full at about {full_at[role]:,} agents (computed)"
-    if full_at[role] <= MAX_PEERS:
-        return f"**The limit that comes first is {in_core}.**\n"
-    return (
-        f"**The limit that comes first is wireguard-go, which holds {MAX_PEERS:,} peers.**\n"
-        f"With the kernel's WireGuard on three servers, it is {in_core}.\n"
-    )
+    offline_after_s = ServerSection.model_fields["offline_after_s"].default
+    limits = [
+        (MAX_PEERS, "wireguard-go holds no more peers", "use the kernel's WireGuard"),
+        (
+            int(MAX_HEARD * offline_after_s / PRESENCE_TICK_S),
+            "presence cannot report all hosts in time",
+            "add a cluster",
+        ),
+        (sizing.replica_limit(SIZED_SERVERS), "the replica's core is full", "add a cluster"),
+    ]
+    for responders in sizing.RESPONDER_COUNTS:
+        agents = sizing.responder_limit(SIZED_SERVERS, responders)
+        limit = f"with `responders = {responders}`, the busiest one's core is full in a failover"
+        is_most = responders == max(sizing.RESPONDER_COUNTS)
+        limits.append((agents, limit, "add servers or a cluster" if is_most else "add responders"))
+    rows = ((f"{agents:,}", limit, remedy) for agents, limit, remedy in sorted(limits))
+    return table(("agents (computed)", "limit", "remedy"), rows)
 
 
 def _idle_tenants() -> str:
-    share = sizing.idle_tenant_share(servers=3)
+    share = sizing.idle_tenant_share(SIZED_SERVERS)
     rows = (
         ("1", f"{100 * share:.3f} %"),
         (f"{sizing.PAIR_TENANTS}, or one pair", f"{100 * share * sizing.PAIR_TENANTS:.0f} %"),
         (f"about {round(1 / share, -2):,.0f}", "all of it"),
     )
-    head = ("idle tenants on all pairs", "load of the responder, with three servers (computed)")
+    head = ("idle tenants on all pairs", "load of one responder, with one of three servers down (computed)")
     return table(head, rows)
 
 
@@ -741,6 +782,8 @@ SECTIONS: dict[str, Callable[[], str]] = {
     "headline": _headline,
     "paper": _paper,
     "sizing": _sizing,
+    "responder-load": _responder_load,
+    "responders": _responders,
     "tenant-sizing": _tenant_sizing,
     "first-limit": _first_limit,
     "idle-tenants": _idle_tenants,

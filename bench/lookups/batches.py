@@ -11,6 +11,7 @@ messages go to a responder with its usual limits and a fake replica.
 import random
 import socket
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
@@ -48,13 +49,13 @@ def measure_answers(run: Run, udp: socket.socket) -> Iterator[Sample]:
     rng = random.Random(1)
     with start_responder(run, udp, size) as (pid, fleet):
         everybody = hosts.all_hosts(size)
-        _exchange(fleet, [_lookup(fleet, host, host.prefixes[0], rng) for host in everybody])
-        _exchange(fleet, [_liveness_probe(fleet, host, rng) for host in everybody])
+        exchange(fleet, [_lookup(fleet, host, host.prefixes[0], rng) for host in everybody])
+        exchange(fleet, [liveness_probe(fleet, host, rng) for host in everybody])
         members = [member for tenant in hosts.tenants(size) for member in hosts.members(tenant)]
         kinds: dict[str, Callable[[], Request]] = {
             "contact": partial(fleet.lookup, is_contact=True),
             "lookup": partial(fleet.lookup, is_contact=False),
-            "sign of life": lambda: _liveness_probe(fleet, rng.choice(everybody), rng),
+            "sign of life": lambda: liveness_probe(fleet, rng.choice(everybody), rng),
             "heartbeat": lambda: _heartbeat(rng.choice(members)),
             "poll": lambda: _poll(rng.choice(members), rng),
         }
@@ -68,22 +69,32 @@ def measure_answers(run: Run, udp: socket.socket) -> Iterator[Sample]:
 def measure_moves(run: Run, udp: socket.socket) -> Iterator[Sample]:
     """Register all hosts, and then let each of them change its endpoint once in each round."""
     size = run.size(2000, short=100)
-    everybody = hosts.all_hosts(size)
-    random.Random(1).shuffle(everybody)  # The tenants take turns, as each has a share of the log.
+    with start_server(run, udp, size) as (supervisor, fleet):
+        children = child_pids(supervisor)
+        pids = {role: children[role] for role in ("responder", "replica")}
+        run.prioritize(pids=pids.values())
+        for nonce in range(2, 2 + run.size(3, short=1)):
+            yield from _time("move", fleet, _moves(fleet, nonce), pids, MOVES_BATCH)
+
+
+@contextmanager
+def start_server(
+    run: Run, udp: socket.socket, size: int, *, port: int = ENDPOINT[1], responders: int = 1
+) -> Iterator[tuple[int, Fleet]]:
+    """Run a whole server. Yield its supervisor's process ID, and its fleet once that is registered.
+
+    Raises LabError, WgmapError and TimeoutError.
+    """
     with run.directory() as directory:
-        server = UnprotectedServer(directory)
+        server = UnprotectedServer(directory, port=port, responders=responders)
         with server.running() as supervisor:
             server.wait_until_ready()
             _enrol(server.admin_socket, size)
-            children = child_pids(supervisor)
-            pids = {role: children[role] for role in ("responder", "replica")}
-            run.prioritize(pids=pids.values())
-            fleet = Fleet(udp, ENDPOINT[1], size)
-            _exchange(fleet, [_move(fleet, host, 1) for host in everybody], MOVES_BATCH)
+            fleet = Fleet(udp, port, size)
+            fleet.settle()  # The responders get the last tenants meanwhile.
+            exchange(fleet, _moves(fleet, nonce=1), MOVES_BATCH)
             fleet.settle()
-            for nonce in range(2, 2 + run.size(3, short=1)):
-                moves = [_move(fleet, host, nonce) for host in everybody]
-                yield from _time("move", fleet, moves, pids, MOVES_BATCH)
+            yield supervisor, fleet
 
 
 def _time(
@@ -92,14 +103,15 @@ def _time(
     processes = {role: psutil.Process(pid) for role, pid in pids.items()}
     before_s = {role: cpu_s(process) for role, process in processes.items()}
     fleet.datagrams = 0
-    _exchange(fleet, requests, batch)
+    exchange(fleet, requests, batch)
     for role, process in processes.items():
         used_s = cpu_s(process) - before_s[role]
         yield Sample(kind, f"time of the {role}", 1e6 * used_s / len(requests), "µs")
     yield Sample(kind, "datagrams", fleet.datagrams / len(requests), "each")
 
 
-def _exchange(fleet: Fleet, requests: Sequence[Request], batch: int = BATCH) -> None:
+def exchange(fleet: Fleet, requests: Sequence[Request], batch: int = BATCH) -> None:
+    """Send requests in batches, each after the effects of the last. Raises TimeoutError."""
     for start in range(0, len(requests), batch):
         fleet.exchange(requests[start : start + batch])
 
@@ -109,7 +121,7 @@ def _lookup(fleet: Fleet, host: Host, prefix: IPNetwork, rng: random.Random) -> 
     return Request(host.control_address.packed, data)
 
 
-def _liveness_probe(fleet: Fleet, host: Host, rng: random.Random) -> Request:
+def liveness_probe(fleet: Fleet, host: Host, rng: random.Random) -> Request:
     """Return the liveness probe of ``Servers.ping``: a lookup of the server's own record."""
     return _lookup(fleet, host, host_prefix(CONTROL_PREFIX[1]), rng)
 
@@ -126,8 +138,14 @@ def _poll(member: Host, rng: random.Random) -> Request:
     return Request(member.control_address.packed, devices.encode(query))
 
 
-def _move(fleet: Fleet, host: Host, nonce: int) -> Request:
-    return Request(host.control_address.packed, host.registration(nonce, fleet.token(host)))
+def _moves(fleet: Fleet, nonce: int) -> list[Request]:
+    """Return a registration of each host. Each nonce has another endpoint."""
+    everybody = hosts.all_hosts(fleet.size)
+    random.Random(1).shuffle(everybody)  # The tenants take turns, as each has a share of the log.
+    return [
+        Request(host.control_address.packed, host.registration(nonce, fleet.token(host)))
+        for host in everybody
+    ]
 
 
 def _enrol(admin_socket: Path, size: int) -> None:

@@ -40,18 +40,19 @@ def enrol(crowd: Remote[Crowd], admin_socket: Path, size: int) -> None:
 class UnprotectedServer:
     """A cluster of one server that serves LISP on loopback. Methods raise LabError."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, *, port: int = ENDPOINT[1], responders: int = 1) -> None:
         """Found the cluster."""
         self.admin_socket = directory / "admin.sock"
         self._log = directory / "log"
         config = directory / "server.toml"
-        address, port = ENDPOINT
+        address, _ = ENDPOINT
         settings = {
             "server": {
                 "name": NAME,
                 "endpoints": ["192.0.2.1"],
                 "state_dir": str(directory / "state"),
                 "admin_socket": str(self.admin_socket),
+                "responders": responders,
             },
             "control": {"insecure_listen": f"[{address}]:{port}", "prefix": str(CONTROL_PREFIX)},
             "overlay": {"prefixes": list(map(str, OVERLAY))},
