@@ -31,7 +31,7 @@ from wgmap_cluster.config import ControlSection
 from wgmap_cluster.runtime import resource_reports
 from wgmap_cluster.runtime.rate_limit import round_robin
 from wgmap_cluster.state.state import SMALL_CLUSTER_TENANTS, State
-from wgmap_cluster.stream.messages import sum_counters
+from wgmap_cluster.stream.counters import combine_counters
 
 PREFIX = "wgmap_server"
 MAX_TROUBLED_TENANTS = 1000  # that get series for one kind of trouble
@@ -250,11 +250,12 @@ async def serve(
 def ready(replica: ReplicaClient) -> Health:
     """Check whether this server answers authoritatively and would accept a registration."""
     last_status = replica.last_status
+    has_responder = last_status is not None and last_status.responding > 0
     return Health(
         {
             "leader": last_status is not None and last_status.status.leader is not None,
             "lease": now() < replica.lease_until,
-            "responder": last_status is not None and last_status.responding > 0,
+            "responder": has_responder and not replica.note().silent_responders,
             "not_restoring": not replica.machine.state.cluster.restoring,
         }
     )
@@ -271,7 +272,7 @@ def families(
     counters = replica.counters()
     last_status = replica.last_status
     state = replica.machine.state
-    responders = sum_counters(counters["responders"])
+    responders = combine_counters(counters["responders"])
     log = counters["log"]
     health = ready(replica)
     counts = state.counts()

@@ -94,7 +94,7 @@ class ReplicaClient:
             case ReplicaStatus(counters=counters):
                 self.last_status = message
                 self.relay_counters = message.relay or self.relay_counters
-                # Until a responder reports to a restarted replica, its last counters still hold.
+                # Until all responders report to a restarted replica, the last counters still hold.
                 last = counters if any(counters["responders"]) else self._counters
                 self._counters = counters | {
                     "responders": last["responders"],

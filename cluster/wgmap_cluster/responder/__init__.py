@@ -25,6 +25,9 @@ learn of changes from ``change_feed``.
 name queries, ``searches`` hosts that look for the cluster, and ``reflector`` NAT probes. The
 answers to probes carry ``cookies``, which prove the endpoints in a registration.
 
+A server may have several responders, each for a *shard* of the tenants (``stream.shards``). The
+first one reads the sockets, and ``handover`` passes the other shards' datagrams on.
+
 The other modules support these: ``tables`` (prefix matching), ``answers`` (record encoding),
 ``subscriptions``, ``limits``, ``shares``, ``backlog``, ``early_drop``, ``floods`` and ``log_gate``
 (overload), and ``actions`` (the service's outputs).

@@ -1,9 +1,12 @@
 """Entry point of the responder process.
 
-    python -m wgmap_cluster.responder --config FILE --socket-fd N [N ...]
+    python -m wgmap_cluster.responder --config FILE --socket-fd N [N ...] [--secret-fd N]
+        [--shard NUMBER TOTAL --handover-fd N [N ...]]
 
 The supervisor starts it and passes down the sockets: first the UDP socket for LISP, then a UDP
-socket for DNS and raw sockets for NAT probes and searches, if there are any.
+socket for DNS and raw sockets for NAT probes and searches, if there are any. Only the first
+responder gets the raw sockets. The shard is an argument, because the file may have changed since
+the supervisor read it.
 """
 
 import argparse
@@ -27,6 +30,7 @@ from wgmap_cluster.responder.limits import Settings
 from wgmap_cluster.responder.reflector import Reflector
 from wgmap_cluster.responder.runner import Responder
 from wgmap_cluster.responder.service import Service
+from wgmap_cluster.stream.shards import ALL_TENANTS, Shard
 
 NICE = -5  # First packets wait for the responder, so it should not wait for a CPU.
 MAX_REFRESH_TIMEOUT_S = 2.0  # The agent has queried another server by then.
@@ -37,8 +41,12 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="wgmap-responder", description=__doc__)
     parser.add_argument("--config", type=Path, required=True)
     parser.add_argument("--socket-fd", type=int, nargs="+", required=True)
+    parser.add_argument("--secret-fd", type=int)
+    parser.add_argument("--shard", type=int, nargs=2, default=ALL_TENANTS)
+    parser.add_argument("--handover-fd", type=int, nargs="*", default=())
     options = parser.parse_args()
-    log.setup("wgmap-responder")
+    shard = Shard(*options.shard)
+    log.setup(f"wgmap-{shard.name}")
     # Raising the priority requires root, or LimitNICE as in the systemd unit.
     with contextlib.suppress(PermissionError):
         os.nice(NICE)
@@ -48,8 +56,11 @@ def main() -> int:
     except WgmapError as error:
         sys.stderr.write(f"wgmap-responder: {error}\n")
         return error.exit_code
+    handover = [socket.socket(fileno=descriptor) for descriptor in options.handover_fd]
+    settings = _build_settings(config, lisp_socket, shard)
+    secret = _read_secret(options.secret_fd)
     with contextlib.suppress(asyncio.CancelledError):
-        asyncio.run(_run(config, lisp_socket, other_sockets))
+        asyncio.run(_run(config, settings, secret, [lisp_socket, *other_sockets], handover))
     return ExitCode.OK
 
 
@@ -65,27 +76,45 @@ def _inherit_socket(descriptor: int) -> socket.socket:
     return sock
 
 
-def _build_settings(config: ServerConfig, lisp_socket: socket.socket) -> Settings:
+def _read_secret(descriptor: int | None) -> bytes:
+    """Return the responders' common key for cookies. A supervisor of release 0.3 passes none."""
+    if descriptor is None:
+        return os.urandom(SECRET_BYTES)
+    return os.pread(descriptor, SECRET_BYTES, 0)
+
+
+def _build_settings(config: ServerConfig, lisp_socket: socket.socket, shard: Shard) -> Settings:
     address = ipaddress.ip_address(lisp_socket.getsockname()[0])
     refresh_timeout_s = min(config.server.staleness_s, MAX_REFRESH_TIMEOUT_S)
     if config.control.insecure_listen:
         # Without control tunnels a source address proves nothing, so any host could use up a
         # peer's budget. The replica still limits its own work, and load generators need no limit.
         return Settings(
-            address, refresh_timeout_s, requests=None, registers=None, fan_out=None, tenant_time=1.0
+            address,
+            refresh_timeout_s,
+            requests=None,
+            registers=None,
+            fan_out=None,
+            tenant_time=1.0,
+            shard=shard,
         )
-    return Settings(address, refresh_timeout_s, relay=relay_key(config))
+    return Settings(address, refresh_timeout_s, relay=relay_key(config), shard=shard)
 
 
 async def _run(
-    config: ServerConfig, lisp_socket: socket.socket, other_sockets: list[socket.socket]
+    config: ServerConfig,
+    settings: Settings,
+    secret: bytes,
+    sockets: list[socket.socket],
+    handover: list[socket.socket],
 ) -> None:
+    lisp_socket, *other_sockets = sockets
     control = control_tunnel(config)
-    cookies = Cookies(os.urandom(SECRET_BYTES)) if control else None
+    cookies = Cookies(secret) if control else None
     # Nonces must be unpredictable, so they come from the operating system.
-    service = Service(_build_settings(config, lisp_socket), random.SystemRandom(), cookies)
+    service = Service(settings, random.SystemRandom(), cookies)
     dns_socket = next((sock for sock in other_sockets if sock.type == socket.SOCK_DGRAM), None)
-    responder = Responder(service, lisp_socket, config.server.state_dir, dns_socket)
+    responder = Responder(service, lisp_socket, config.server.state_dir, dns_socket, handover)
     probe_sockets = [sock for sock in other_sockets if sock.type == socket.SOCK_RAW]
     if control and cookies:
         Reflector(
@@ -99,7 +128,7 @@ async def _run(
     task = asyncio.current_task()
     assert task is not None, "runs in a task"
     with on_shutdown_signal(task.cancel):
-        await responder.run(has_firewall=control is not None)
+        await responder.run(has_firewall=control is not None and not settings.shard.number)
 
 
 if __name__ == "__main__":

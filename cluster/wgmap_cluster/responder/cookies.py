@@ -22,7 +22,7 @@ class Cookies:
     """Issues and verifies the cookies by which a peer proves that it receives at an endpoint."""
 
     def __init__(self, secret: bytes) -> None:
-        """Store the MAC key. It must be new for each process, as the clock restarts at boot."""
+        """Store the MAC key. Each run of a server needs a new one: the clock restarts at boot."""
         self._secret = secret
 
     def issue(self, nonce: bytes, source: Endpoint, now: float) -> bytes:

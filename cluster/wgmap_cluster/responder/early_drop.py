@@ -11,8 +11,13 @@ The filter drops the lookups of all tenants, so no single tenant may switch it o
 lookups can be late just because they wait behind its own. So the tenant with the most late lookups
 does not count, nor does any that is beyond its share. The default tenant is the operator's, and
 always counts.
+
+Only the first responder of a server sets the socket's filter. Another must not drop the lookups of
+other shards, so it applies the same rule to the datagrams that are handed over to it (``drops``).
+That is cheap enough, because those arrive in batches.
 """
 
+import random
 import socket
 from collections import Counter
 
@@ -84,16 +89,24 @@ def program(passed: float) -> Program:
 
 
 class EarlyDrop:
-    """Adjusts the BPF filter that drops lookups at random in an overload. Methods raise OSError."""
+    """Adjusts the filter that drops lookups at random in an overload. Methods raise OSError."""
 
-    def __init__(self, udp: socket.socket) -> None:
+    def __init__(self, udp: socket.socket | None) -> None:
+        """Filter the socket ``udp`` in the kernel. With None, the caller must ask ``drops``."""
         self._udp = udp
         self._passed = 1.0
         self._next_at = 0.0
 
     def start(self) -> None:
         """Reset the filter to accept everything: the socket may have an earlier responder's."""
-        replace_program(self._udp, ACCEPT)
+        self._install(ACCEPT)
+
+    def drops(self, data: bytes, rng: random.Random) -> bool:
+        """Return whether to drop a LISP datagram. This is ``program`` outside the kernel."""
+        if self._passed >= 1 or len(data) <= _NONCE_OFFSET:
+            return False
+        is_contact = data[0] >> 4 == TYPE_MAP_REQUEST and data[_NONCE_OFFSET] & NOTIFIES >> 56
+        return bool(is_contact) and rng.random() >= self._passed
 
     def adjust(self, outcomes: Outcomes, now: float) -> None:
         """Adapt the drop rate to the load since the last adjustment, if the next one is due."""
@@ -103,4 +116,8 @@ class EarlyDrop:
         passed = next_part(self._passed, *outcomes.take())
         if passed != self._passed:
             self._passed = passed
-            replace_program(self._udp, program(passed))
+            self._install(program(passed))
+
+    def _install(self, instructions: Program) -> None:
+        if self._udp is not None:
+            replace_program(self._udp, instructions)

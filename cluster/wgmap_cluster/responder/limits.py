@@ -17,6 +17,7 @@ from wgmap_cluster.responder.actions import RejectedError
 from wgmap_cluster.responder.shares import TenantTime
 from wgmap_cluster.runtime.rate_limit import TENANT_SHARE, CpuBudget, cpu_rate
 from wgmap_cluster.state.rows import Peer
+from wgmap_cluster.stream.shards import ALL_TENANTS, Shard
 
 # The extra cost, in typical registrations, of a change with a prefix that is wider than a host.
 # The prefix has to be split around other peers' prefixes again, which takes up to 5 ms.
@@ -57,6 +58,7 @@ class Settings:
             the socket is read again.
         relay: This server's control key, from which relay addresses are derived. None if the
             server does not relay.
+        shard: The tenants that this responder serves.
     """
 
     address: IPAddress
@@ -71,6 +73,7 @@ class Settings:
     changes_per_subject: Rate = Rate(per_s=5.0, burst=20)
     notification_batch: int = 4
     relay: PublicKey | None = None
+    shard: Shard = ALL_TENANTS
 
 
 class Budget:

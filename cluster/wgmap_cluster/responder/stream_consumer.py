@@ -38,6 +38,7 @@ from wgmap_cluster.state.rows import (
     table_of,
 )
 from wgmap_cluster.stream.messages import Frame
+from wgmap_cluster.stream.shards import ALL_TENANTS, Shard
 
 SERVER_SET = PeerNumber(0)  # the subject that stands for the map servers; no peer has this number
 CHUNK_SIZE = 200  # subjects that are compared, or rows that are freed, in one step of about 2 ms
@@ -211,10 +212,11 @@ class StreamConsumer:
     because it knows which peers have subscribers.
     """
 
-    def __init__(self, relay: PublicKey | None) -> None:
+    def __init__(self, relay: PublicKey | None, shard: Shard = ALL_TENANTS) -> None:
         """Start with empty tables. ``relay`` is this server's control key if it relays, or None."""
         self._relay = relay
-        self.tables = Tables()
+        self.shard = shard
+        self.tables = Tables(shard)
         self.answers = Answers(self.tables, relay)
         self.verdicts = Verdicts(self.tables)
         self.change_feed = ChangeFeed(self.tables)
@@ -272,7 +274,7 @@ class StreamConsumer:
         if frame.begins:  # the first frame of a snapshot
             if self._loading is not None:
                 self.retire(self._loading)
-            self._loading = Tables()
+            self._loading = Tables(self.shard)
         effects = Effects()
         tables = self._loading or self.tables
         for row in frame.rows:

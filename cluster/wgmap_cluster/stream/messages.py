@@ -1,4 +1,4 @@
-"""The protocol between the replica and its followers: the responder and the admin process.
+"""The protocol between the replica and its followers: the responders and the admin process.
 
 The replica listens on a Unix socket. Messages travel in batches: a length (4 bytes, big-endian),
 then a msgpack array. All processes run the same release, so the protocol has no versions.
@@ -33,6 +33,7 @@ from wgmap_cluster.state.commands import (
     Renew,
 )
 from wgmap_cluster.state.rows import Row, msgpack_array
+from wgmap_cluster.stream.shards import Shard
 
 SOCKET_NAME = "stream.sock"  # in the state directory
 MAX_BUFFERED_BYTES = 256 * 1024  # the limit of the write buffer, and of the read buffer
@@ -40,6 +41,7 @@ FLUSH_BYTES = 16 * 1024  # A batch of this size takes the receiver less than a m
 MAX_BATCH_BYTES = 64 * 1024 * 1024
 MIN_RECONNECT_S = 0.02
 MAX_RECONNECT_S = 0.5
+MAX_CONTACTS = 500  # in one answer to an operator
 Source: TypeAlias = tuple[str, int]  # address as text, UDP port
 
 
@@ -56,6 +58,16 @@ class Attach(Message, frozen=True, tag=1):
     index: int
     cluster: bytes
     is_admin: bool = False
+
+
+class ServesShard(Message, frozen=True, tag=33):
+    """From one of several responders, before ``Attach``: which tenants it serves.
+
+    A server's only responder sends none. After an upgrade, a reload starts it while the replica of
+    release 0.3 still runs.
+    """
+
+    shard: Shard
 
 
 class Frame(Message, frozen=True, tag=2):
@@ -191,6 +203,13 @@ class ResponderNote(Message, frozen=True, tag=10):
     ] = ()  # the hosts and devices with a sign of life since the last note
 
 
+class EarlierCounts(Message, frozen=True, tag=32):
+    """From the replica: the last counters of a responder's shard, before the first frame."""
+
+    counters: dict[str, int] = {}
+    histograms: dict[str, Buckets] = {}
+
+
 class Call(Message, frozen=True, tag=12):
     """From the admin process: a remote call of the log's method ``what``; see CALLS."""
 
@@ -214,7 +233,7 @@ class CountersView(TypedDict):
     replica: dict[str, int]
     log: dict[str, int]
     responders: list[dict[str, int]]
-    histograms: dict[str, Buckets]  # of the log and the responder
+    histograms: dict[str, Buckets]  # of the log, and of all responders together
 
 
 def no_counters() -> CountersView:
@@ -253,9 +272,19 @@ CALLS: dict[str, tuple[Any, Any]] = {
 Query: TypeAlias = ContactsQuery | PairsQuery | DeviceUsageQuery
 Reply: TypeAlias = ContactsReply | PairsReply | DeviceUsageReply
 ToFollower: TypeAlias = (
-    Frame | Lease | Removed | ProposeResult | BarrierDone | Query | Returned | ReplicaStatus
+    Frame
+    | Lease
+    | Removed
+    | ProposeResult
+    | BarrierDone
+    | Query
+    | Returned
+    | ReplicaStatus
+    | EarlierCounts
 )
-ToReplica: TypeAlias = Attach | Propose | Cloned | Barrier | ResponderNote | Reply | Call
+ToReplica: TypeAlias = (
+    ServesShard | Attach | Propose | Cloned | Barrier | ResponderNote | Reply | Call
+)
 TO_REPLICA = msgspec.msgpack.Decoder(tuple[ToReplica, ...])
 TO_FOLLOWER = msgspec.msgpack.Decoder(tuple[ToFollower, ...])
 Sent = TypeVar("Sent", ToReplica, ToFollower)

@@ -43,6 +43,7 @@ class ServerNote(msgspec.Struct, frozen=True, array_like=True):
     encrypts_backups: bool = False  # whether ``backup.encrypt_to`` is set
     is_userspace: bool = False  # whether its control tunnels use wireguard-go
     owes_usage: bool = False  # whether the log lacks bytes that it relayed for a suspended tenant
+    silent_responders: tuple[str, ...] = ()  # those of several that are down, hung or loading
 
     def encode(self) -> bytes:
         """Encode the note as msgpack."""

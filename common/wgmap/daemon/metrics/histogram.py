@@ -82,6 +82,13 @@ def quantile(buckets: Buckets | None, fraction: float) -> float | None:
     return buckets["bounds_s"][-1]
 
 
+def add(first: Buckets, second: Buckets) -> Buckets:
+    """Return the observations of two histograms together. Both must have the same bounds."""
+    counts = [one + other for one, other in zip(first["counts"], second["counts"], strict=True)]
+    sum_s = first["sum_s"] + second["sum_s"]
+    return Buckets(bounds_s=first["bounds_s"], counts=counts, sum_s=sum_s)
+
+
 def increase(before: Buckets | None, after: Buckets) -> Buckets:
     """Return the observations between two snapshots of one histogram.
 

@@ -170,7 +170,7 @@ async def test_a_reload_request_during_a_reload_waits_for_the_next_reload(tmp_pa
     outcome = tmp_path / RELOAD_RESULT_FILE
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
         supervisor = Supervisor(path, load(path, ServerConfig), [udp], "none")
-        responder = supervisor._responder.ready
+        responder = supervisor._responders[0].ready
         admin = supervisor._admin.ready
         responder.set()
         admin.set()

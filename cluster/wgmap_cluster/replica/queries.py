@@ -1,0 +1,53 @@
+"""Finds the responders that can answer an operator's query, and merges their replies."""
+
+from collections.abc import Sequence
+from operator import attrgetter
+
+from wgmap.identifiers import DEFAULT_TENANT, PeerNumber, TenantId
+from wgmap_cluster.state.state import State
+from wgmap_cluster.stream.messages import (
+    MAX_CONTACTS,
+    ContactsQuery,
+    ContactsReply,
+    DeviceUsageQuery,
+    DeviceUsageReply,
+    PairsQuery,
+    Query,
+    Reply,
+)
+from wgmap_cluster.stream.shards import Shard
+
+
+def shards_for(query: Query, state: State, shards: list[Shard]) -> list[Shard]:
+    """Return those of a server's shards whose responders must answer a query."""
+    match query:
+        case ContactsQuery() if not query.peer:
+            return shards
+        case ContactsQuery():
+            tenants = {_tenant_of(state, query.peer)}
+        case PairsQuery():
+            tenants = {query.tenant}
+        case DeviceUsageQuery():
+            tenants = {_tenant_of(state, device) for device in query.devices} or {DEFAULT_TENANT}
+    return [shard for shard in shards if any(map(shard.has, tenants))]
+
+
+def merge_replies(query: Query, replies: Sequence[Reply]) -> Reply:
+    """Return the server's reply to a query, given one reply for each shard of ``shards_for``."""
+    first = replies[0]
+    match query:
+        case ContactsQuery():
+            lists = (reply.contacts for reply in replies if isinstance(reply, ContactsReply))
+            contacts = sorted((each for own in lists for each in own), key=attrgetter("age_s"))
+            return ContactsReply(first.number, tuple(contacts[: min(query.limit, MAX_CONTACTS)]))
+        case DeviceUsageQuery():
+            tables = (reply.by_device for reply in replies if isinstance(reply, DeviceUsageReply))
+            usage = {device: each for table in tables for device, each in table.items()}
+            return DeviceUsageReply(first.number, usage)
+        case PairsQuery():
+            return first
+
+
+def _tenant_of(state: State, number: PeerNumber) -> TenantId:
+    peer = state.peers.get(number)
+    return peer.tenant if peer else DEFAULT_TENANT
