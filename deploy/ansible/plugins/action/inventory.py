@@ -113,8 +113,8 @@ class Validator:
     def _conflicts(self, host: Host) -> Iterator[str]:
         if host["common_repository"] and not host["common_repository_key"]:
             yield "common_repository_key: common_repository needs it"
-        if "map_server" in host.roles and host["map_server_group"] not in host["group_names"]:
-            yield f"map_server_group: the host is not in the group {host['map_server_group']}"
+        if "map_server" in host.roles:
+            yield from _server_conflicts(host)
         if "agent" in host.roles:
             yield from self._agent_conflicts(host)
         if "shared_gateway" in host.roles:
@@ -140,6 +140,16 @@ class Validator:
                 f"agent_prefixes: {host.name} can offer {MAX_OFFERED_ROUTES} networks, including"
                 " those of its group; give wider ones"
             )
+
+
+def _server_conflicts(host: Host) -> Iterator[str]:
+    if host["map_server_group"] not in host["group_names"]:
+        yield f"map_server_group: the host is not in the group {host['map_server_group']}"
+    if int(host["map_server_responders"]) and str(host["common_version"]).startswith("0.3."):
+        yield (
+            "map_server_responders: release 0.3 (common_version) refuses it; before a rollback,"
+            " remove it and deploy with the installed release"
+        )
 
 
 def _seat(host: Host) -> tuple[str, str]:

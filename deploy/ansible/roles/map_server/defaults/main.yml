@@ -7,6 +7,9 @@ map_server_endpoints: ["{{ ansible_host | default(inventory_hostname) }}"]
 # No authoritative answer is older than this many seconds.
 map_server_staleness_s: 1.0
 
+# The number of processes that answer the agents. With 0 the file gets no such key, and the server has one.
+map_server_responders: 0
+
 # With endpoints, the cluster keeps its log in this etcd, and the servers have no mesh.
 map_server_etcd_endpoints: []
 map_server_etcd_prefix: /wgmap/

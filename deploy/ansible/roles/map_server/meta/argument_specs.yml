@@ -15,6 +15,10 @@ argument_specs:
         type: float
         default: 1.0
         description: No authoritative answer is older, in seconds (0.1 to 60).
+      map_server_responders:
+        type: int
+        default: 0
+        description: Number of processes that answer the agents (1 to 8); 0 leaves the server its default of one. Release 0.3 needs 0.
       map_server_etcd_endpoints:
         type: list
         elements: str

@@ -1,4 +1,7 @@
 ---
+- name: Check the release
+  ansible.builtin.import_tasks: check_release.yml
+
 - name: Refuse an unhealthy cluster
   ansible.builtin.import_tasks: healthy.yml
   vars:

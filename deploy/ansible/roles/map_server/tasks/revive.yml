@@ -14,6 +14,9 @@
         name: wgmap.rollout.common
         tasks_from: prepare_upgrade
 
+    - name: Check the release
+      ansible.builtin.import_tasks: check_release.yml
+
     - name: Replace the package
       ansible.builtin.include_role:
         name: wgmap.rollout.common

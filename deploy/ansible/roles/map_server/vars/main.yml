@@ -37,6 +37,7 @@ map_server_settings:
   map_server_name: {server: {name: "{{ map_server_name | string }}", state_dir: /var/lib/wgmap}}
   map_server_endpoints: {server: {endpoints: "{{ map_server_endpoints }}"}}
   map_server_staleness_s: {server: {staleness_s: "{{ map_server_staleness_s | float }}"}}
+  map_server_responders: {server: {responders: "{{ map_server_responders | int or '' }}"}}
   map_server_control_port: {control: {port: "{{ map_server_control_port | int }}"}}
   common_control_prefix: {control: {prefix: "{{ common_control_prefix }}"}}
   map_server_also_port: {control: {also_port: "{{ map_server_also_port | int or '' }}"}}
