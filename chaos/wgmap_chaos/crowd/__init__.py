@@ -17,6 +17,6 @@ Each host needs underlay addresses of its own, which are local to the socket's n
 to it. ``members`` has a range for that.
 
 ``crowd`` has the socket and the awaitable calls. ``host`` has the logic, which does no I/O, and
-``events`` what it reports. ``components`` connects the agent's components, and ``interface`` and
-``tunnel`` are the host's WireGuard.
+``events`` what it reports. ``components`` connects the agent's components, to which ``peers``,
+``queries`` and ``dumps`` give their input. ``interface`` and ``tunnel`` are the host's WireGuard.
 """

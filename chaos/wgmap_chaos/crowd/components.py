@@ -9,9 +9,11 @@ from dataclasses import replace
 from ipaddress import IPv6Address
 
 from wgmap.addresses import Endpoint, IPAddress
+from wgmap.limits.token_bucket import RateLimiter
 from wgmap.lisp.messages import Locator
 from wgmap.protocol.cluster_key import ClusterKey
 from wgmap.protocol.nat_probe import Proof
+from wgmap.protocol.search import WINDOW_S
 from wgmap_agent.core.context import Context
 from wgmap_agent.core.control.bound import Bound
 from wgmap_agent.core.control.discovery import DEFAULT_WEIGHT, Discovery
@@ -61,6 +63,7 @@ class Components:
             context, self.servers, self.lookups, self._known_peers, bound
         )
         self.search = _ServerSearch(context, saved, attachment, self.servers)
+        self.search.limit = None if environment.has_tunnels else environment.search_limit
         self.discovery = Discovery(context, identity, attachment, self.servers)
         self.registration = _Registration(
             context, identity, saved, attachment, self.servers, self.discovery
@@ -138,9 +141,22 @@ class _Subscriptions(Subscriptions):
 
 
 class _ServerSearch(ServerSearch):
+    limit: RateLimiter | None = None  # Without tunnels, it decides whether a search is answered.
+
     def skip_outage(self, now: float) -> None:
         self._retries = MAX_DOUBLINGS
         self._timers.call_at(now + self._context.rng.uniform(0, SELDOM_S), self._begin)
+
+    def _begin(self, now: float) -> None:
+        if self.limit is None:
+            super()._begin(now)
+            return
+        self._context.counters["server_searches"] += 1
+        ends_at = now + WINDOW_S
+        if self.limit.allows(None, now):  # The answer confirms the server, which is then busy.
+            self._servers.reset_tunnels(now)
+            self._paused_until = ends_at + SELDOM_S
+        self._schedule(ends_at)
 
 
 class _Registration(Registration):

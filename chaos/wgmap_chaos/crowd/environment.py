@@ -9,6 +9,7 @@ from ipaddress import IPv6Address
 
 from wgmap import clock
 from wgmap.addresses import IPNetwork
+from wgmap.limits.token_bucket import RateLimiter
 from wgmap.protocol.cluster_key import ClusterKey
 from wgmap.protocol.parts import Reassembly
 from wgmap_agent.core.nonces import Nonces
@@ -17,6 +18,7 @@ from wgmap_agent.core.settings import Settings
 from wgmap_agent.core.types import ServerInfo
 from wgmap_chaos.crowd.events import Observer
 from wgmap_chaos.lab.topology import OVERLAY
+from wgmap_cluster.responder import searches
 
 
 class SharedTimers(Timers):
@@ -52,6 +54,8 @@ class Environment:
     # Those of the agent's core, "messages" for all that the hosts send, and those of the tunnels.
     counters: Counter[str] = field(default_factory=Counter)
     reassembly: Reassembly = field(default_factory=Reassembly)
+    # A server without tunnels answers no searches, so the crowd applies that server's limit itself.
+    search_limit: RateLimiter = field(default_factory=lambda: RateLimiter(searches.TOTAL_RATE))
     # Of each server's responder, the last one that was new to the whole crowd.
     incarnations: dict[IPv6Address, bytes] = field(default_factory=dict)
     _seen_incarnations: set[bytes] = field(default_factory=set)

@@ -44,16 +44,16 @@ OnAcknowledged: TypeAlias = Callable[[Acknowledgement], None]
 class Interface(Protocol):
     """A host's control tunnels and its data port. It calls the host's methods for input."""
 
-    def configure(self, now: float, servers: Servers) -> None:
+    def configure(self, now: float, servers: Servers, /) -> None:
         """Have a tunnel to just these servers. Reset one whose ``Server.resets`` has changed."""
 
-    def send(self, now: float, server: IPv6Address, datagram: bytes) -> None:
+    def send(self, now: float, server: IPv6Address, datagram: bytes, /) -> None:
         """Send a datagram to the LISP port of a server, through its tunnel."""
 
     def send_outside(self, destination: Endpoint, datagram: bytes) -> None:
         """Send a NAT probe or the query of a search."""
 
-    def wake(self, now: float) -> None:
+    def wake(self, now: float, /) -> None:
         """Send a keepalive through each tunnel, from the host's present address."""
 
     def close(self) -> None:

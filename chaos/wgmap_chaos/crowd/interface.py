@@ -146,7 +146,7 @@ class NoTunnels:
             self._resets = servers.all[0].resets
             self._timers.call_at(now, self._host.on_handshake, self._server)
 
-    def send(self, now: float, server: IPv6Address, datagram: bytes) -> None:  # noqa: ARG002
+    def send(self, _now: float, _server: IPv6Address, datagram: bytes) -> None:
         """Send a datagram to the server."""
         self._send(self._host.identity.control_address.packed, datagram, self._destination)
 
