@@ -608,7 +608,10 @@ def _idle_tenants() -> str:
         (f"{sizing.PAIR_TENANTS}, or one pair", f"{100 * share * sizing.PAIR_TENANTS:.0f} %"),
         (f"about {round(1 / share, -2):,.0f}", "all of it"),
     )
-    head = ("idle tenants on all pairs", "load of one responder, with one of three servers down (computed)")
+    head = (
+        "idle tenants on all pairs",
+        "load of one responder, with one of three servers down (computed)",
+    )
     return table(head, rows)
 
 

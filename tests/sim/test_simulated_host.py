@@ -49,9 +49,7 @@ class Agents:
     """Whole agents, whose applications keep talking to each peer that they have contacted."""
 
     def __init__(self, lab: Lab) -> None:
-        self._hosts = [
-            lab.add_host(1 + index, underlay_of(index)[0]) for index in range(HOSTS)
-        ]
+        self._hosts = [lab.add_host(1 + index, underlay_of(index)[0]) for index in range(HOSTS)]
 
     def start(self, index: int) -> None:
         self._hosts[index].start()
@@ -218,8 +216,7 @@ def start_pair(lab: Lab) -> tuple[Host, Host]:
     """Return two NUMBERED hosts, which are each other's active peer."""
     crowd = SimulatedCrowd(lab)
     alice, bob = (
-        crowd.add(1 + index, *underlay_of(index), kind=EndpointKind.NUMBERED)
-        for index in range(2)
+        crowd.add(1 + index, *underlay_of(index), kind=EndpointKind.NUMBERED) for index in range(2)
     )
     alice.start(lab.now)
     bob.start(lab.now)

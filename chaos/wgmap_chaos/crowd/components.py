@@ -163,6 +163,7 @@ class _Registration(Registration):
     port: int | None = None  # to register in place of the data port
     weight = DEFAULT_WEIGHT
     only: IPv6Address | None = None  # the one server that gets the Map-Registers
+    _encoded: tuple[object, bytes] = (None, b"")  # the last Map-Register, after what determines it
 
     def skip_outage(self, now: float) -> None:
         self._tried = MAX_DOUBLINGS * self._servers.all
@@ -174,6 +175,13 @@ class _Registration(Registration):
         else:
             locator = replace(locator, port=self.port)
         return locator if locator.weight == self.weight else replace(locator, weight=self.weight)
+
+    def _encode(self, proofs: dict[IPAddress, Proof]) -> bytes:
+        """Reuse the last Map-Register: encoding its copies is a third of a mass start's work."""
+        content = self._saved.nonce, self.weight, *self._locators.values(), *proofs.values()
+        if content != self._encoded[0]:
+            self._encoded = content, super()._encode(proofs)
+        return self._encoded[1]
 
     def _choose_server(self, proofs: dict[Server, dict[IPAddress, Proof]]) -> Server:
         chosen = None if self.only is None else self._servers.at(self.only)

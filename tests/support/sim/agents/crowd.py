@@ -74,7 +74,7 @@ class _Machine(Machine):
         super().__init__(lab.network, host.identity.name, host.identity.underlay)
         self.host = host
         self._wireguard = _WireGuard(self)
-        self._resets: dict[PublicKey, int] = {}
+        self._resets = dict[PublicKey, int]()
 
     def configure(self, _now: float, servers: Servers, /) -> None:
         for (_, key), entry in servers.peers().items():
