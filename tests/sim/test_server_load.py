@@ -26,20 +26,19 @@ def contact(lab: CountingLab, hub: Host, spokes: list[Host]) -> list[list[int]]:
     return lab.run_contacts(SETTLE_S)
 
 
-@pytest.mark.parametrize(("servers", "count"), [(3, 12), *slow((5, 40))])
+@pytest.mark.parametrize(("servers", "count"), [(3, 18), *slow((5, 50))])
 def test_a_dead_servers_load_spreads_evenly_and_returns_to_it(servers: int, count: int) -> None:
-    """One busy host makes all contacts, so no law of large numbers helps."""
-    lab = CountingLab(1 + 2 * count, servers)
+    """Only the lookups of one host count, so no law of large numbers helps."""
+    lab = CountingLab(1 + count + servers, servers)
     hub, *spokes = lab.hosts
+    lab.only_sender = hub.control_address
     before = contact(lab, hub, spokes[:count])
     lab.servers[0].die()
     assert_even(lab.run_contacts(FAILOVER_S)[1:])
     assert_even(before)
     lab.return_first_server()
     lab.run(2 * SELDOM_S)
-    returned, *others = map(sum, contact(lab, hub, spokes[count:]))
-    # It has waited longest for its turn, so it gets the next lookup of every host.
-    assert max(others) <= returned < sum(others)
+    assert_even(contact(lab, hub, spokes[count:]))
 
 
 @pytest.mark.slow

@@ -21,10 +21,11 @@ FAILOVER_S = int(MAX_IDLE_S + RELAXED_SPREAD_S) + SETTLE_S
 class CountingLab(Lab):
     """A lab whose servers are equally near, and count the lookups of peers."""
 
-    def __init__(self, hosts: int, servers: int = 3, seed: int = 0) -> None:
+    def __init__(self, hosts: int, servers: int = 3) -> None:
         """The hosts start one after another, so that their timers differ as in a real fleet."""
-        super().__init__(seed=seed, delay=DELAY_S, agents=0, servers=servers)
+        super().__init__(delay=DELAY_S, agents=0, servers=servers)
         self.checks_invariants = False
+        self.only_sender: IPv6Address | None = None  # If set, no other host's lookups count.
         self._lookups = Counter[tuple[Responder, int]]()  # by server and second
         for server in self.servers:
             self._count_lookups(server)
@@ -37,7 +38,7 @@ class CountingLab(Lab):
         serve = server.on_lisp
 
         def count_and_serve(agent: IPv6Address, message: bytes) -> None:
-            if message[0] >> 4 == codec.TYPE_MAP_REQUEST:
+            if message[0] >> 4 == codec.TYPE_MAP_REQUEST and self.only_sender in {None, agent}:
                 request = codec.decode(message)
                 assert isinstance(request, MapRequest)
                 is_of_peer = is_inside(request.records[0].eid.prefix, OVERLAY)
@@ -46,7 +47,7 @@ class CountingLab(Lab):
 
         server.on_lisp = count_and_serve  # type: ignore[method-assign]
 
-    def contact_a_stranger(self, host: Host) -> None:
+    def _contact_a_stranger(self, host: Host) -> None:
         """Let a host ping a random other one, to which it has no tunnel yet."""
         others = (other for other in self.hosts if other is not host)
         strangers = [other for other in others if host.agent.mapping_at(other.eid) is None]
@@ -61,7 +62,7 @@ class CountingLab(Lab):
         for _ in range(seconds):
             for host in self.hosts:
                 if self.world.rng.random() < per_hour / 3600:
-                    self.contact_a_stranger(host)
+                    self._contact_a_stranger(host)
             self.world.run(1.0)
         span = range(first, first + seconds)
         return [[self._lookups[server, second] for second in span] for server in self.servers]
@@ -71,7 +72,7 @@ class CountingLab(Lab):
         initiators = self.hosts * (peers // 2)
         self.world.rng.shuffle(initiators)
         for host in initiators:
-            self.contact_a_stranger(host)
+            self._contact_a_stranger(host)
             self.world.run(seconds / len(initiators))
         self.run(SETTLE_S)
 
