@@ -33,6 +33,7 @@ LARGE_RUN = 20_000
 SERVER_PROCESSES = ("supervisor", "replica", "responder", "admin")
 PROCESSES = (*SERVER_PROCESSES, "wireguard-go")
 TENANTS_IN_LARGE_RUN = 100_000  # in ``large_cluster``
+ENGINES = ("embedded", "etcd")  # likewise
 TENANTS_MEASURED = 30  # in the case ``tenants`` of ``devices``
 RESPONDER_COUNTS = (1, 2, 4)  # in ``responders``
 
@@ -188,11 +189,16 @@ def memory_for_tenants(tenants: int) -> tuple[float, int]:
     The use is in proportion to the peak in ``large_cluster``, whose hosts have no tunnels.
     """
     measured_gb = max(
-        sum(peak_memory_gb(engine, process) for process in SERVER_PROCESSES)
-        for engine in ("embedded", "etcd")
+        sum(peak_memory_gb(engine, process) for process in SERVER_PROCESSES) for engine in ENGINES
     )
     in_use_gb = measured_gb * tenants / TENANTS_IN_LARGE_RUN
     return in_use_gb, _round_up(HEADROOM * in_use_gb, MIN_MEMORY_GB)
+
+
+def memory_for_further_responder(tenants: int) -> float:
+    """Return the gigabytes to buy for each further responder, for tenants with two hosts each."""
+    measured_gb = max(peak_memory_gb(engine, "responder") for engine in ENGINES)
+    return HEADROOM * measured_gb * tenants / TENANTS_IN_LARGE_RUN
 
 
 def responder_limit(servers: int, responders: int) -> int:

@@ -383,9 +383,11 @@ def _tenant_sizing() -> str:
         in_use_gb, to_buy_gb = sizing.memory_for_tenants(tenants)
         engines = "both" if tenants <= MAX_TENANTS_ON_ETCD else "only the embedded log"
         basis = "measured" if tenants == sizing.TENANTS_IN_LARGE_RUN else "**computed**"
-        rows.append((f"{tenants:,}", f"{in_use_gb:.1f} GB", f"{to_buy_gb} GB", engines, basis))
-    head = ("tenants with two hosts each", "peak memory for the data", "to buy", "engines", "basis")
-    return table(head, rows)
+        further = f"{sizing.memory_for_further_responder(tenants):.1f} GB"
+        memory = f"{in_use_gb:.1f} GB", f"{to_buy_gb} GB", further
+        rows.append((f"{tenants:,}", *memory, engines, basis))
+    memory_head = "peak memory for the data", "to buy", "more for each further responder (computed)"
+    return table(("tenants with two hosts each", *memory_head, "engines", "basis"), rows)
 
 
 def _devices() -> str:
@@ -608,8 +610,8 @@ def _idle_tenants() -> str:
         (f"{sizing.PAIR_TENANTS}, or one pair", f"{100 * share * sizing.PAIR_TENANTS:.0f} %"),
         (f"about {round(1 / share, -2):,.0f}", "all of it"),
     )
-    head = ("idle tenants on all pairs", "load of one responder, with one of three servers down (computed)")
-    return table(head, rows)
+    load = "load of a single responder, with one of three servers down (computed)"
+    return table(("idle tenants on all pairs", load), rows)
 
 
 def _pair_size() -> str:

@@ -38,7 +38,8 @@ def test_a_dead_servers_load_spreads_evenly_and_returns_to_it(servers: int, coun
     assert_even(before)
     lab.return_first_server()
     lab.run(2 * SELDOM_S)
-    assert_even(contact(lab, hub, spokes[count:]))
+    first_second = [by_second[0] for by_second in contact(lab, hub, spokes[count:])]
+    assert first_second == [1] * servers
 
 
 @pytest.mark.slow
