@@ -176,7 +176,8 @@ def metrics() -> str:
         GENERATED_NOTICE
         + "# Metrics\n\n`GET /metrics` at `metrics.listen`, in Prometheus' text format, next to"
         " `GET /health/live` and `GET /health/ready` (see [monitoring](../operate/monitoring.md))."
-        " A counter starts at 0 when its process starts. The names in the last column are those of"
+        " A counter starts at 0 when its process starts. Those of several responders are summed,"
+        " and go on when one of them restarts. The names in the last column are those of"
         " `GET /v1/counters` and of `wgmap-agent status`.\n\n## wgmap-server\n\n"
         + _metrics([*server, *server_metrics.gateway_families({}), *process_families({})], *servers)
         + "\n## wgmap-server on etcd\n\nThese replace the metrics of Raft.\n\n"

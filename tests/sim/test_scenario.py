@@ -13,6 +13,7 @@ from support.sim.scenario.play import play
 
 # The seeds of CI must catch the mutants of this file. A new action changes what each seed plays.
 # Multiples of three are signed, and have compromised servers.
+# With 3, 7, 11 and so on, each server has two responders.
 @pytest.mark.parametrize("seed", [*slow(1, 2, 6, 11), *drill(3, 4, 5)])
 def test_once_the_faults_end_exactly_the_allowed_pairs_talk(seed: int) -> None:
     play(seed)

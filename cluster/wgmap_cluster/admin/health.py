@@ -287,6 +287,7 @@ def _all_problems(cluster: ClusterFacts) -> Iterator[Problem]:
     yield from certificate_problems(cluster)
     yield from cluster.outages
     current_notes = {name: note for name, note in notes.items() if name not in unreachable}
+    yield from _responder_problems(current_notes)
     yield from _clock_problems(current_notes)
     yield from _subscription_problems(current_notes)
     versions = {server["version"] for server in cluster.servers if server["version"]}
@@ -331,6 +332,15 @@ def _slow_disk_problems(
             yield Problem(
                 f"{name} has a slow disk (an fsync takes {note.fsync_s:.1f} s)",
                 f"move other load off the disk of {name}, or give it a faster disk",
+            )
+
+
+def _responder_problems(notes: Mapping[str, ServerNote]) -> Iterator[Problem]:
+    for name, note in notes.items():
+        if silent := ", ".join(note.silent_responders):
+            yield Problem(
+                f"{name} does not answer all tenants: no sign of {silent}",
+                f"if this lasts, see journalctl -u wgmap-server --grep responder on {name}",
             )
 
 

@@ -111,7 +111,9 @@ RESPONDER = (
     MetricSpec("lookup.received", "Map-Requests that were served."),
     MetricSpec("lookup.traced", "Traced Map-Requests, answered with a report."),
     MetricSpec("backlog.replaced", "Repeated datagrams whose first copy was still waiting."),
-    MetricSpec("shed.", "Datagrams dropped: more came than could be served.", "class"),
+    MetricSpec(
+        "shed.", "Datagrams dropped: more came than could be served or handed over.", "class"
+    ),
     MetricSpec("subscriptions.evicted", "Subscriptions evicted in favour of newer ones."),
     MetricSpec("subscriptions.refused", "Subscriptions of agents that have too many."),
     MetricSpec(
@@ -119,7 +121,7 @@ RESPONDER = (
         "1 if a subscription was evicted in the last 10 minutes.",
         is_gauge=True,
     ),
-    MetricSpec("index", "Last index of the log that the tables hold in full.", is_gauge=True),
+    MetricSpec("index", "Last index of the log that all responders hold in full.", is_gauge=True),
     MetricSpec("tenants_notifying", "Tenants with notifications not yet sent.", is_gauge=True),
     MetricSpec("notifications_pending", "Notifications not yet acknowledged.", is_gauge=True),
     MetricSpec(

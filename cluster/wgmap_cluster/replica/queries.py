@@ -20,15 +20,9 @@ from wgmap_cluster.stream.shards import Shard
 
 def shards_for(query: Query, state: State, shards: list[Shard]) -> list[Shard]:
     """Return those of a server's shards whose responders must answer a query."""
-    match query:
-        case ContactsQuery() if not query.peer:
-            return shards
-        case ContactsQuery():
-            tenants = {_tenant_of(state, query.peer)}
-        case PairsQuery():
-            tenants = {query.tenant}
-        case DeviceUsageQuery():
-            tenants = {_tenant_of(state, device) for device in query.devices} or {DEFAULT_TENANT}
+    if isinstance(query, ContactsQuery) and not query.peer:
+        return shards
+    tenants = _tenants_in(query, state)
     return [shard for shard in shards if any(map(shard.has, tenants))]
 
 
@@ -46,6 +40,16 @@ def merge_replies(query: Query, replies: Sequence[Reply]) -> Reply:
             return DeviceUsageReply(first.number, usage)
         case PairsQuery():
             return first
+
+
+def _tenants_in(query: Query, state: State) -> set[TenantId]:
+    match query:
+        case ContactsQuery():
+            return {_tenant_of(state, query.peer)}
+        case PairsQuery():
+            return {query.tenant}
+        case DeviceUsageQuery():
+            return {_tenant_of(state, device) for device in query.devices} or {DEFAULT_TENANT}
 
 
 def _tenant_of(state: State, number: PeerNumber) -> TenantId:

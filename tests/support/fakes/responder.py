@@ -21,15 +21,18 @@ from wgmap_cluster.stream.messages import (
     Contact,
     ContactsQuery,
     ContactsReply,
+    EarlierCounts,
     Frame,
     Lease,
     Propose,
     ProposeResult,
+    ServesShard,
     StreamLink,
     ToFollower,
     ToReplica,
     connect,
 )
+from wgmap_cluster.stream.shards import Shard
 
 M = TypeVar("M")
 
@@ -47,14 +50,19 @@ class Client:
         self.barriers: list[BarrierDone] = []
         self.lease = 0.0
         self.known: tuple[Contact, ...] | None = None  # its notifications; None: it does not answer
+        self.earlier: EarlierCounts | None = None
         self._next: State | None = None
         self._something = asyncio.Event()
         self._task = asyncio.create_task(self._read())
 
     @classmethod
-    async def attach(cls, path: Path, index: int = 0, cluster: bytes = CLUSTER_ID) -> "Client":
+    async def attach(
+        cls, path: Path, index: int = 0, cluster: bytes = CLUSTER_ID, shard: Shard | None = None
+    ) -> "Client":
         client = cls(await asyncio.wait_for(connect(path), TIMEOUT_S))
         client.index = index
+        if shard is not None:
+            client.link.send(ServesShard(shard))
         client.link.send(Attach(index, cluster))
         return client
 
@@ -104,6 +112,8 @@ class Client:
                 self.lease = until
             case ProposeResult(number):
                 self.ended[number] = message
+            case EarlierCounts():
+                self.earlier = message
             case BarrierDone():
                 self.barriers.append(message)
             case ContactsQuery(number):

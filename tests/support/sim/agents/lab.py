@@ -74,8 +74,9 @@ class Lab:
         settings: Settings | None = None,
         has_relays: bool = True,
         is_signed: bool = False,
+        responders: int = 1,
     ) -> None:
-        """``delay`` is one way, in seconds."""
+        """``delay`` is one way, in seconds. ``responders`` is their number in each server."""
         self.world = World(seed)
         self.network = Network(self.world, delay)
         self.settings = settings or Settings()
@@ -84,6 +85,7 @@ class Lab:
         self.after = self.world.after
         self.trace = self.world.format_log  # for the message of an assertion
         self._has_relays = has_relays
+        self._responders = responders
         self._log = Log()
         self.commit = self._log.apply
         self.driver = self._log.driver
@@ -96,7 +98,7 @@ class Lab:
         self.signing = Signing(self.world, self.state) if is_signed else None
         self._invariants = Invariants(self.hosts, self.signing)
         for number in numbers:
-            self.servers.append(Responder(self.network, number, self._log, is_relay=has_relays))
+            self.servers.append(self._create_server(number))
         for number in range(1, agents + 1):
             self.add_host(number)
 
@@ -276,15 +278,23 @@ class Lab:
 
     def add_server(self, number: int, generation: int = 0) -> None:
         """Add the next server, or a later ``generation`` of one that was removed."""
-        new = Responder(
-            self.network, number, self._log, is_relay=self._has_relays, generation=generation
-        )
+        new = self._create_server(number, generation)
         self.servers[number - 1 : number] = [new]
         for host in self.hosts:
             new.admit(host)
         row = _server_row(number, new.info)
         self.state.put(row)
         self._log.publish(Frame(self.driver.machine.index, (row,)))
+
+    def _create_server(self, number: int, generation: int = 0) -> Responder:
+        return Responder(
+            self.network,
+            number,
+            self._log,
+            is_relay=self._has_relays,
+            generation=generation,
+            responders=self._responders,
+        )
 
     def dismiss_server(self, number: int) -> None:
         """Remove a server from the cluster, and leave it running."""

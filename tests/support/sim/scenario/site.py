@@ -49,7 +49,13 @@ class Site:
     def __init__(self, seed: int) -> None:
         self.rng = Random(seed)
         self.numbers = itertools.count(100)
-        self.lab = Lab(seed=seed, delay=self.rng.choice(DELAYS), agents=0, is_signed=seed % 3 == 0)
+        self.lab = Lab(
+            seed=seed,
+            delay=self.rng.choice(DELAYS),
+            agents=0,
+            is_signed=seed % 3 == 0,
+            responders=2 if seed % 4 == 3 else 1,
+        )
         self.thieves = list[Thief]()
         self.policies: dict[int, list[Rule]] = {}
         self.tags: dict[Node, str] = {}

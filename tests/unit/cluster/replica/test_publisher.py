@@ -45,13 +45,16 @@ from wgmap_cluster.stream.messages import (
     Contact,
     ContactsQuery,
     ContactsReply,
+    EarlierCounts,
     Frame,
     ProposeResult,
     ReplicaStatus,
+    ResponderNote,
     connect,
     no_counters,
 )
 from wgmap_cluster.stream.proposer import MAX_ATTEMPTS, Proposer
+from wgmap_cluster.stream.shards import Shard, all_shards
 
 PREFIX = "10.66.1.0/24"
 
@@ -425,3 +428,82 @@ async def test_a_contacts_query_returns_the_responders_reply_or_is_empty_on_fail
     await client.close()
     await eventually(lambda: not bench.publisher.responders)
     assert await bench.publisher.answer_query(asked) == b"", "there is none"
+
+
+# Several responders.
+
+
+@pytest.fixture
+async def pair(bench: Bench) -> AsyncIterator[list[Client]]:
+    """Two responders. Peer 1 is in the first one's shard, and peer 2 in the second one's."""
+    await bench.do(set_tenant(1))
+    await bench.do(enrol("b1", 2, "10.66.1.0/24", tenant=1))
+    clients = [await Client.attach(bench.path, shard=shard) for shard in all_shards(2)]
+    for each in clients:
+        await each.barrier(1)
+    yield clients
+    for each in clients:
+        await each.close()
+
+
+async def report(client: Client, counters: dict[str, int]) -> None:
+    """Send a note, and wait until the publisher has it."""
+    client.link.send(ResponderNote({"index": client.index} | counters))
+    await client.barrier(len(client.barriers) + 1)
+
+
+async def test_a_change_is_served_only_once_every_responder_has_it(
+    bench: Bench, pair: list[Client]
+) -> None:
+    first, second = pair
+    before = bench.machine.index
+    await report(second, {})
+    await bench.do(Revoke("a1", ORIGIN))
+    for each in pair:
+        await each.barrier(len(each.barriers) + 1)
+    await report(first, {})
+    assert bench.publisher.served_index() == before
+    await report(second, {})
+    assert bench.publisher.served_index() == bench.machine.index > before
+    await second.close()
+    await eventually(lambda: len(bench.publisher.responders) == 1)
+    assert bench.publisher.served_index() is None
+    assert "responder-1" in bench.publisher.silent_responders()
+
+
+async def test_a_query_goes_to_its_tenants_responder_or_is_merged(
+    bench: Bench, pair: list[Client], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(publisher, "QUERY_TIMEOUT_S", TIMEOUT_S)
+    first, second = pair
+    old, middle, new = (Contact(PeerNumber(1), PeerNumber(2), age, "pending") for age in (3, 2, 1))
+    first.known = (new, old)
+    second.known = (middle,)
+
+    async def ask(peer: int, limit: int = 10) -> tuple[Contact, ...] | None:
+        query = msgspec.msgpack.encode(ContactsQuery(0, PeerNumber(peer), NO_PEER, limit))
+        answer = await bench.publisher.answer_query(query)
+        return msgspec.msgpack.decode(answer, type=ContactsReply).contacts if answer else None
+
+    assert [await ask(1), await ask(2)] == [(new, old), (middle,)]
+    assert await ask(NO_PEER) == (new, middle, old)
+    assert await ask(NO_PEER, limit=2) == (new, middle)
+    await second.close()
+    await eventually(lambda: len(bench.publisher.responders) == 1)
+    assert [await ask(1), await ask(2), await ask(NO_PEER)] == [(new, old), None, None]
+
+
+async def test_the_counts_of_a_responder_outlive_it_and_pass_to_its_successor(
+    bench: Bench, pair: list[Client]
+) -> None:
+    first, second = pair
+    counts = bench.publisher.counts
+    await report(second, {"lookup.received": 5, "subscriptions": 2})
+    assert not counts.counters(), "a partial sum would look like a restart"
+    await report(first, {"lookup.received": 7})
+    await second.close()
+    successor = await Client.attach(bench.path, shard=Shard(1, 2))
+    await report(successor, {"index": 0})  # It has sent this before it got the earlier counts.
+    await successor.close()
+    assert successor.earlier == EarlierCounts({"lookup.received": 5})
+    assert [each["lookup.received"] for each in counts.counters()] == [7, 5]

@@ -6,9 +6,8 @@ from msgspec.structs import replace
 from support.builders.tables import Network, enrolled, mapped, replies, request, server, told
 from wgmap.identifiers import PeerNumber
 from wgmap_cluster.responder import subscriptions
-from wgmap_cluster.responder.notifier import MAX_CONTACTS
 from wgmap_cluster.responder.outbox import LOOKUP_ATTEMPTS
-from wgmap_cluster.stream.messages import Contact, ContactsQuery, ContactsReply
+from wgmap_cluster.stream.messages import MAX_CONTACTS, Contact, ContactsQuery, ContactsReply
 
 THREE = (
     enrolled("a1"),
