@@ -153,10 +153,10 @@ def estimate(
     )
 
 
-def advise(agents: int, servers: int) -> Needs:
-    """Return the needs with the fewest responders that keep to ADVISED_LOAD, or else the most."""
+def advise(agents: int, servers: int) -> Needs | None:
+    """Return the needs with the fewest responders that keep to ADVISED_LOAD, or None if none do."""
     choices = [estimate(agents, servers, responders) for responders in RESPONDER_COUNTS]
-    return next((needs for needs in choices if needs.responder_share <= ADVISED_LOAD), choices[-1])
+    return next((needs for needs in choices if needs.responder_share <= ADVISED_LOAD), None)
 
 
 def responder_ratio(responders: int, metric: str) -> float:
@@ -260,9 +260,9 @@ def _cost_s(kind: str, role: str = "responder") -> float:
 
 
 def _agents_that_fill(share: Callable[[int], float]) -> int:
-    """Return the fleet size at which the CPU estimate reaches one core, floored to 10,000."""
+    """Return the fleet size at which the CPU estimate reaches one core, floored to 1,000."""
     agents = int((1 - share(0)) / (share(1) - share(0)))
-    return agents - agents % 10_000
+    return agents - agents % 1_000
 
 
 def _round_up(value: float, minimum: int) -> int:

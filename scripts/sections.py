@@ -520,11 +520,10 @@ def _paper() -> str:
 
 
 def _advised_sizes() -> dict[int, sizing.Needs]:
-    """Return the needs of three servers by the number of agents, up to the most that they carry."""
-    limit = sizing.responder_limit(SIZED_SERVERS, max(sizing.RESPONDER_COUNTS))
-    sizes = (sizing.SMALL_RUN, 10_000, sizing.LARGE_RUN, 30_000, 50_000, 100_000)
-    fleets = (*(size for size in sizes if size < limit), limit)
-    return {agents: sizing.advise(agents, SIZED_SERVERS) for agents in fleets}
+    """Return the needs of three servers by the number of agents, for fleets that leave a reserve."""
+    sizes = (sizing.SMALL_RUN, 10_000, sizing.LARGE_RUN, 30_000, 50_000, 65_000, 100_000)
+    advice = {agents: sizing.advise(agents, SIZED_SERVERS) for agents in sizes}
+    return {agents: needs for agents, needs in advice.items() if needs}
 
 
 def _sizing() -> str:
