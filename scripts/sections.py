@@ -520,7 +520,7 @@ def _paper() -> str:
 
 
 def _advised_sizes() -> dict[int, sizing.Needs]:
-    """Return the needs of three servers by the number of agents, for fleets that leave a reserve."""
+    """Return the needs of three servers by fleet size, for the sizes that leave a reserve."""
     sizes = (sizing.SMALL_RUN, 10_000, sizing.LARGE_RUN, 30_000, 50_000, 65_000, 100_000)
     advice = {agents: sizing.advise(agents, SIZED_SERVERS) for agents in sizes}
     return {agents: needs for agents, needs in advice.items() if needs}
