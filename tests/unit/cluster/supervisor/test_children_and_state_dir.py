@@ -137,6 +137,12 @@ def written(state: Path, text: str) -> Path:
     return path
 
 
+def test_a_reload_refuses_another_number_of_responders(tmp_path: Path) -> None:
+    running = load(written(tmp_path, FREE), ServerConfig)
+    with pytest.raises(ConfigError, match=r"server\.responders: changed; restart"):
+        check_reload(written(tmp_path, f"responders = 2\n{FREE}"), running)
+
+
 def test_a_reload_is_refused_for_a_missing_certificate_or_a_wrong_mesh_key(tmp_path: Path) -> None:
     found = founded(tmp_path)
     path = written(tmp_path, ADMIN.format(tmp_path / "none"))
