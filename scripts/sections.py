@@ -383,9 +383,11 @@ def _tenant_sizing() -> str:
         in_use_gb, to_buy_gb = sizing.memory_for_tenants(tenants)
         engines = "both" if tenants <= MAX_TENANTS_ON_ETCD else "only the embedded log"
         basis = "measured" if tenants == sizing.TENANTS_IN_LARGE_RUN else "**computed**"
-        rows.append((f"{tenants:,}", f"{in_use_gb:.1f} GB", f"{to_buy_gb} GB", engines, basis))
-    head = ("tenants with two hosts each", "peak memory for the data", "to buy", "engines", "basis")
-    return table(head, rows)
+        further = f"{sizing.memory_for_further_responder(tenants):.1f} GB"
+        memory = f"{in_use_gb:.1f} GB", f"{to_buy_gb} GB", further
+        rows.append((f"{tenants:,}", *memory, engines, basis))
+    memory_head = "peak memory for the data", "to buy", "more for each further responder (computed)"
+    return table(("tenants with two hosts each", *memory_head, "engines", "basis"), rows)
 
 
 def _devices() -> str:
@@ -518,11 +520,10 @@ def _paper() -> str:
 
 
 def _advised_sizes() -> dict[int, sizing.Needs]:
-    """Return the needs of three servers by the number of agents, up to the most that they carry."""
-    limit = sizing.responder_limit(SIZED_SERVERS, max(sizing.RESPONDER_COUNTS))
-    sizes = (sizing.SMALL_RUN, 10_000, sizing.LARGE_RUN, 30_000, 50_000, 100_000)
-    fleets = (*(size for size in sizes if size < limit), limit)
-    return {agents: sizing.advise(agents, SIZED_SERVERS) for agents in fleets}
+    """Return the needs of three servers by fleet size, for the sizes that leave a reserve."""
+    sizes = (sizing.SMALL_RUN, 10_000, sizing.LARGE_RUN, 30_000, 50_000, 65_000, 100_000)
+    advice = {agents: sizing.advise(agents, SIZED_SERVERS) for agents in sizes}
+    return {agents: needs for agents, needs in advice.items() if needs}
 
 
 def _sizing() -> str:
@@ -608,11 +609,8 @@ def _idle_tenants() -> str:
         (f"{sizing.PAIR_TENANTS}, or one pair", f"{100 * share * sizing.PAIR_TENANTS:.0f} %"),
         (f"about {round(1 / share, -2):,.0f}", "all of it"),
     )
-    head = (
-        "idle tenants on all pairs",
-        "load of one responder, with one of three servers down (computed)",
-    )
-    return table(head, rows)
+    load = "load of a single responder, with one of three servers down (computed)"
+    return table(("idle tenants on all pairs", load), rows)
 
 
 def _pair_size() -> str:
