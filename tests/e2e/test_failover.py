@@ -73,8 +73,8 @@ async def test_the_status_does_not_show_a_silent_server_as_preferred(lab: Lab) -
     agent, other = lab.file.agents[:2]
     server = lab.preferred_server(agent).name
     async with servers.paused(lab, server):
-        # A refresh may have passed the turn to another server, so each server gets a lookup.
-        assert None not in first_packet.cold_pings_ms(agent, other, len(lab.server_names))
+        lab.forget(agent, other)
+        assert lab.ping(agent, other) is not None
         wait_until(lambda: lab.preferred_server(agent).name != server, "another is preferred")
         wait_until(lambda: response_age_s(lab, agent, server) > 2, "its silence is reported")
     wait_until(lambda: response_age_s(lab, agent, server) < 2, "it responds again", 60.0)

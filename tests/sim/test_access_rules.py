@@ -168,8 +168,8 @@ def test_a_denied_pair_loses_its_tunnel_and_reconnects_when_allowed_again(delay:
 def test_a_policy_change_is_enforced_within_30_s_after_a_fault(delay: float, fault: str) -> None:
     lab, web, db = connected(delay)
     if fault == "a server dies":
-        last_asked = db.agent.ordered_servers(lab.now)[-1]  # It holds a subscription.
-        next(server for server in lab.servers if server.info == last_asked.info).die()
+        name = next(server.name for server in db.status().servers if server.preferred)
+        next(server for server in lab.servers if server.info.name == name).die()
     else:
         for server in lab.servers:
             server.restart()

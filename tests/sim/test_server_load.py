@@ -6,7 +6,7 @@ from bench import sizing
 from support.lanes import slow
 from support.sim.agents.failover_load import FAILOVER_S, SETTLE_S, CountingLab, busiest_minute
 from support.sim.agents.host import Host
-from wgmap_agent.core.control.servers import MAX_IDLE_S, SELDOM_S
+from wgmap_agent.core.control.servers import MAX_IDLE_S, SELDOM_S, Servers
 
 FLEET = 40
 
@@ -26,20 +26,22 @@ def contact(lab: CountingLab, hub: Host, spokes: list[Host]) -> list[list[int]]:
     return lab.run_contacts(SETTLE_S)
 
 
-@pytest.mark.parametrize(("servers", "count"), [(3, 18), *slow((5, 50))])
+@pytest.mark.parametrize(("servers", "count"), [(3, 18), *slow((5, 48))])
 def test_a_dead_servers_load_spreads_evenly_and_returns_to_it(servers: int, count: int) -> None:
     """Only the lookups of one host count, so no law of large numbers helps."""
     lab = CountingLab(1 + count + servers, servers)
     hub, *spokes = lab.hosts
     lab.only_sender = hub.control_address
+    preferred = hub.agent.ordered_servers(lab.now)[0].info
+    lab.servers.sort(key=lambda server: server.info != preferred)
     before = contact(lab, hub, spokes[:count])
     lab.servers[0].die()
     assert_even(lab.run_contacts(FAILOVER_S)[1:])
-    assert_even(before)
+    assert_even(before[1:])  # They have the second subscriptions.
     lab.return_first_server()
     lab.run(2 * SELDOM_S)
-    first_second = [by_second[0] for by_second in contact(lab, hub, spokes[count:])]
-    assert first_second == [1] * servers
+    returned, *_ = contact(lab, hub, spokes[count:])
+    assert returned[0] == servers, "it gets the host's first contacts again"
 
 
 @pytest.mark.slow
@@ -48,7 +50,7 @@ def test_the_sizing_covers_the_busiest_minute_after_a_servers_death(
     release: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if release == "0.3":  # It keeps one order of equally good servers.
-        monkeypatch.setattr("wgmap_agent.core.control.lookups.rotate", lambda *_: None)
+        monkeypatch.setattr(Servers, "pass_turn", lambda *_: None)
     lab = CountingLab(FLEET)
     lab.connect(sizing.PEERS - 2, seconds=30)  # The other two come while the hosts' timers spread.
     lab.run_contacts(int(MAX_IDLE_S), sizing.CONTACTS_PER_HOUR)

@@ -296,7 +296,7 @@ def schedule_for(*addresses: IPv6Address) -> Callable[[], RetrySchedule]:
     )
     control = Control(identity=replace(IDENTITY, servers=infos))
     for rank, server in enumerate(control.servers.all):
-        server.turn = rank
+        server.tiebreak = rank
         server.rtt = SCHEDULE_RTT_S
     return lambda: control.schedule
 

@@ -188,7 +188,7 @@ def page(status: Status) -> Iterator[Metric]:
         ("peers", "Peers (other agents with a tunnel to this one).", peers, "state"),
         ("server_rtt_seconds", "Smoothed round trip to a map server.", rtts, "server"),
         ("server_last_response_seconds", "How long ago a map server responded.", ages, "server"),
-        ("server_preferred", "1 for the map server that is asked next.", preferred, "server"),
+        ("server_preferred", "1 for the map server that is asked first.", preferred, "server"),
     ):
         yield gauge(f"{PREFIX}_{name}", text, values, label)
     yield histogram(

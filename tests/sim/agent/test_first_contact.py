@@ -336,23 +336,19 @@ def test_the_first_pings_reach_a_destination_that_has_rebooted_with_a_new_key(de
 @pytest.mark.slow
 @each_costly_delay
 @pytest.mark.parametrize("dead_servers", [1, 2])
-def test_each_dead_server_delays_only_one_lookup(delay: float, dead_servers: int) -> None:
+def test_dead_servers_delay_only_one_lookup(delay: float, dead_servers: int) -> None:
     """Whichever servers have just died, a second is asked by the hedge, and a third soon after."""
     for seed in range(8):
-        lab = start_lab(delay, seed=seed, agents=6)
+        lab = start_lab(delay, seed=seed, agents=3)
         for number in range(dead_servers):
             lab.servers[(seed + number) % 3].die()
-        alice, *others = lab.hosts
+        alice, bob, carol = lab.hosts
         expected_s = lab.first_contact_s
         repeat_s = 1.1 * max(lab.hedge_s, lab.settings.lookup_retry_s)  # with its jitter
         wait_s = lab.hedge_s + (dead_servers - 1) * repeat_s
-        delays_s = []
-        for other in others:  # The servers take turns, so the dead ones are among the first three.
-            delays_s.append(lab.time_ping(alice, other) - expected_s)
-            lab.run(1)
-        assert sum(delays_s) <= wait_s + ROUNDING_S, lab.trace()
-        assert sum(delay_s > ROUNDING_S for delay_s in delays_s) <= dead_servers
-        assert delays_s[3:] == pytest.approx([0, 0], abs=ROUNDING_S)
+        assert lab.time_ping(alice, bob) <= expected_s + wait_s + ROUNDING_S, lab.trace()
+        lab.run(1)
+        assert lab.time_ping(alice, carol) == pytest.approx(expected_s, abs=ROUNDING_S)
 
 
 @pytest.mark.slow

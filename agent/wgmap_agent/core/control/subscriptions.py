@@ -297,12 +297,13 @@ class Subscriptions:
             subscription.trial_began_at = min(subscription.trial_began_at, now)
         candidates = self._candidates(now, subscription)
         if candidates:
-            # The servers are queried round robin, because one may be non-authoritative for a long
-            # time.
+            # No server is asked twice before the others, because one may be non-authoritative for
+            # a long time.
             server = min(candidates, key=lambda candidate: subscription.refreshes[candidate])
             if self._lookups.start_refresh(now, _prefix_to_refresh(now, mapping), server):
                 self._context.counters["mapping_refreshed"] += 1
                 subscription.refreshes[server] += 1
+                self._servers.pass_turn(server)
         next_at = now + RETRY_S if candidates or is_expired else subscription.expires
         self._refresh_by(min(next_at, subscription.confirm_by), key)
 
@@ -326,8 +327,8 @@ class Subscriptions:
             self._lookups.start_refresh(now, prefix, servers[0])
 
     def _candidates(self, now: float, subscription: Subscription) -> list[Server]:
-        """Return the servers at which a mapping should be looked up again, the preferred first."""
-        servers = self._servers.responsive(now)
+        """Return the servers at which a mapping should be looked up again, the best first."""
+        servers = self._servers.in_turn(now)
         if subscription.mapping.confirmed is None:
             return servers  # Any of them may confirm the mapping.
         others = [server for server in servers if server not in subscription.servers]

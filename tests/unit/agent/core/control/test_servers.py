@@ -111,7 +111,6 @@ def test_a_silent_server_is_ranked_last_and_is_unresponsive_after_a_second() -> 
     control = Control()
     best = control.measured(0.04)
     control.lookups.start(1.0, TARGET, CONTACT + 5)
-    control.server(best).turn = 0  # Only its silence shall put it behind the others.
     assert control.order(1.05)[0] == best
     assert control.order(1.09)[-1] == best
     assert control.order(1.09)[0] != best
