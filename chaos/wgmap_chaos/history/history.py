@@ -33,6 +33,7 @@ from wgmap_chaos.history.records import (
     Run,
     Sample,
     Stage,
+    Subscribed,
     Usage,
     Vanished,
     Volley,
@@ -62,6 +63,7 @@ class History:
     repeated_handshakes: list[RepeatedHandshake] = field(default_factory=list)
     resets: list[Resets] = field(default_factory=list)
     loads: list[Load] = field(default_factory=list)
+    subscribed: list[Subscribed] = field(default_factory=list)
     samples: list[Sample] = field(default_factory=list)
     vanished: list[Vanished] = field(default_factory=list)
     logged: list[Logged] = field(default_factory=list)
@@ -88,6 +90,7 @@ class History:
             RepeatedHandshake: self.repeated_handshakes,
             Resets: self.resets,
             Load: self.loads,
+            Subscribed: self.subscribed,
             Sample: self.samples,
             Vanished: self.vanished,
             Logged: self.logged,

@@ -214,6 +214,20 @@ class Load(_Record):
     share: float  # of the scenario's rates, at which the load runs from now on
 
 
+class Subscribed(_Record):
+    """A sample of how many simulated hosts would learn of a move of their contacts.
+
+    A host counts if a server has acknowledged its registration, and each of its subscriptions is
+    held by a server that is live: one that answers now, and has not restarted since it accepted
+    the subscription. So the hosts of a dead server do not count, even before they notice.
+    """
+
+    kind: Literal["subscribed"] = "subscribed"
+    time: float
+    hosts: int  # that were enrolled before the first round, without the revoked ones
+    subscribed: int  # those of them that count
+
+
 class NameQuery(_Record):
     """The answer to a DNS query, on an agent's host, for the IPv4 address of a peer."""
 
@@ -355,6 +369,7 @@ Record: TypeAlias = Annotated[
     | RepeatedHandshake
     | Resets
     | Load
+    | Subscribed
     | NameQuery
     | FeedRead
     | Usage

@@ -15,6 +15,7 @@ from wgmap_chaos.lab.topology import Engine, GroupOptions, NatGroup
 from wgmap_chaos.workloads.attacks import MAX_PREFIXES
 
 BUILT_IN = Path(__file__).with_name("scenarios")
+MAX_CLIENTS = 200_000
 
 Seconds = Annotated[float, Field(ge=0, le=3600)]
 Rate = Annotated[float, Field(ge=0, le=10_000)]
@@ -61,11 +62,16 @@ class LoadSection(Section):
     """The workloads. Rates are per second, summed over all clients; 0 turns a workload off.
 
     The calls of clients and all attacks slow down while the CPU is saturated (``Pace``).
+    ``moves_per_day`` and ``contacts_per_hour`` differ: they are rates of each client, as in the
+    sizing, come on top of the others, and never slow down.
     """
 
-    clients: Annotated[int, Field(ge=2, le=2000)] = 60
-    askers: Annotated[int, Field(ge=1, le=2000)] = 3  # clients that look up, and so subscribe
-    tenants: Annotated[int, Field(ge=0, le=100)] = 0  # besides the default; each has clients
+    clients: Annotated[int, Field(ge=2, le=MAX_CLIENTS)] = 60
+    # The clients that send ``lookups`` and ``refreshes``; each tenant has at least one.
+    askers: Annotated[int, Field(ge=1, le=MAX_CLIENTS)] = 3
+    tenants: Annotated[int, Field(ge=0, le=MAX_CLIENTS // 2)] = 0  # besides the default
+    moves_per_day: Rate = 0.0
+    contacts_per_hour: Rate = 0.0  # each with a random other client of the same tenant
     registers: Rate = 6.0
     lookups: Rate = 30.0
     refreshes: Rate = 8.0
@@ -85,8 +91,8 @@ class LoadSection(Section):
 
     @model_validator(mode="after")
     def _check_tenants(self) -> Self:
-        if min(self.askers, self.clients) <= self.tenants:
-            raise ValueError("each tenant needs an asker: raise askers and clients above tenants")
+        if self.clients <= self.tenants:
+            raise ValueError("each tenant needs a client: raise clients above tenants")
         return self
 
 
