@@ -41,9 +41,10 @@ test-all: check docs ## Run everything that CI runs (20 to 40 min); SHARD=1/3 ru
 	$(PYTEST) -m "not drill" $(SHARD:%=--shard=%) $(ARGS)
 test-long: setup ## Run a suite that is too long for CI; without SUITE=NAME, list the suites
 	@scripts/test-long.sh $(SUITE) $(ARGS)
-chaos: setup ## Kill, freeze and cut off servers under load (5 min): SCENARIO, ENGINE, SEED, ROUNDS, MINUTES, SERVERS, RESPONDERS, AGENTS
+chaos: setup ## Kill, freeze and cut off servers under load (5 min): SCENARIO, ENGINE, SEED, ROUNDS, MINUTES, SERVERS, RESPONDERS, AGENTS, HOSTS, TENANTS
 	@scripts/as-root .venv/bin/wgmap-chaos run $(SCENARIO:%=--scenario %) $(SEED:%=--seed %) $(ROUNDS:%=--rounds %) \
-		$(ENGINE:%=--engine %) $(MINUTES:%=--minutes %) $(SERVERS:%=--servers %) $(RESPONDERS:%=--responders %) $(AGENTS:%=--agents %)
+		$(ENGINE:%=--engine %) $(MINUTES:%=--minutes %) $(SERVERS:%=--servers %) $(RESPONDERS:%=--responders %) $(AGENTS:%=--agents %) \
+		$(HOSTS:%=--hosts %) $(TENANTS:%=--tenants %)
 bench: setup ## Run a benchmark, with ARGS=--short briefly; without NAME=NAME, list the benchmarks
 	@scripts/setup.sh bench
 	@scripts/as-root .venv/bin/python -m bench $(NAME) $(ARGS)

@@ -16,6 +16,7 @@ from wgmap_chaos.checkers import (
     progress,
     revocation,
     staleness,
+    subscriptions,
     tenants,
     usage,
 )
@@ -38,7 +39,7 @@ SAFETY = {
     "usage": usage,
     "health": health,
 }
-NAMES = (*SAFETY, *progress.CHECKERS)
+NAMES = (*SAFETY, *progress.CHECKERS, "subscriptions")
 
 
 def check(history: History) -> list[Result]:
@@ -49,6 +50,7 @@ def check(history: History) -> list[Result]:
     minimums = history.run.minimums
     results = [checker.check(history) for checker in SAFETY.values()]
     results += progress.check(history)
+    results.append(subscriptions.check(history))
     judged = [
         replace(result, minimum=minimums.get(result.checker, 1))
         for result in results

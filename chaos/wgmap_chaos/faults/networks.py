@@ -3,7 +3,7 @@
 import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import asdict
 from random import Random
 
@@ -129,6 +129,15 @@ async def black_holed(lab: Lab, name: str) -> AsyncIterator[Effect]:
 
 
 @asynccontextmanager
+async def all_black_holed(lab: Lab, names: Sequence[str]) -> AsyncIterator[Effect]:
+    """Cut these servers off from each other and from everything else, while they keep running."""
+    async with AsyncExitStack() as heals:
+        for name in names:
+            await heals.enter_async_context(black_holed(lab, name))
+        yield Effect(tuple(names), down=tuple(names), minority=tuple(names))
+
+
+@asynccontextmanager
 async def slowed(lab: Lab, name: str, extra_ms: float = SLOW_MS) -> AsyncIterator[Effect]:
     """Add one-way delay to every path from and to a host."""
     others = [host.name for host in lab.file.members if host.name != name]
@@ -211,6 +220,12 @@ _MESH_KINDS = only_on(
 )
 KINDS = (
     *_MESH_KINDS,
+    FaultType(
+        "cut all servers off",
+        "servers",
+        against(victims.all_servers, all_black_holed),
+        also="underlay",
+    ),
     FaultType("an agent without servers", "agents", _cut_agent_from_servers, servers=1, agents=1),
     FaultType(
         "an agent that hears no server",

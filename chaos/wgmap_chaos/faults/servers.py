@@ -58,6 +58,17 @@ async def paused(lab: Lab, name: str, process: str | None = None) -> AsyncIterat
 
 
 @asynccontextmanager
+async def all_paused(lab: Lab, names: Sequence[str]) -> AsyncIterator[Effect]:
+    """Pause all processes of these servers at once, as a stalled hypervisor or storage does."""
+    pids = [pid for name in names for pid in lab.pids(name)]
+    await processes.stop(pids)
+    try:
+        yield Effect(tuple(names), down=tuple(names))
+    finally:
+        await processes.resume(pids)
+
+
+@asynccontextmanager
 async def rebooted(lab: Lab, name: str) -> AsyncIterator[Effect]:
     """Switch a server's machine off, and boot it again afterwards."""
     await power_off(lab, name)
@@ -164,6 +175,7 @@ KINDS = (
     _against_process("kill an admin process", "admin", process_killed),
     FaultType("stop a server", "servers", against(victims.any_server, paused)),
     FaultType("stop the leader", "servers", against(victims.leader, paused)),
+    FaultType("stop all servers", "servers", against(victims.all_servers, all_paused)),
     _against_process("stop a responder", "responder", paused),
     _against_process("stop a replica", "replica", paused),
     FaultType("stop a process for a minute", "servers", _pause_anything, hold_s=60.0),

@@ -32,6 +32,7 @@ from wgmap_chaos.history.records import (
     Round,
     Run,
     Sample,
+    ServerLoad,
     Stage,
     Subscribed,
     Usage,
@@ -65,6 +66,7 @@ class History:
     loads: list[Load] = field(default_factory=list)
     subscribed: list[Subscribed] = field(default_factory=list)
     samples: list[Sample] = field(default_factory=list)
+    server_loads: list[ServerLoad] = field(default_factory=list)
     vanished: list[Vanished] = field(default_factory=list)
     logged: list[Logged] = field(default_factory=list)
     finals: list[Final] = field(default_factory=list)
@@ -92,6 +94,7 @@ class History:
             Load: self.loads,
             Subscribed: self.subscribed,
             Sample: self.samples,
+            ServerLoad: self.server_loads,
             Vanished: self.vanished,
             Logged: self.logged,
             Final: self.finals,

@@ -10,6 +10,7 @@ from wgmap_chaos.history.effect import Effect
 
 CONVERGENCE = "recovery"  # the operation of each ``Attempt`` to find the lab recovered
 CONTACT = "first contact"  # likewise, of two agents
+CROWD = "crowd"  # who is ``Late`` if the process of the simulated hosts is
 
 
 class Outcome(StrEnum):
@@ -53,6 +54,16 @@ class _Record(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True)
 
 
+class Fleet(_Record):
+    """The further parameters of a run whose simulated clients stand for an ISP's hosts."""
+
+    tenants: int
+    responders: int  # of each server
+    contacts_per_hour: float  # of each host
+    moves_per_day: float
+    cores: int  # of the machine, which all servers and the hosts share
+
+
 class Run(_Record):
     """The first record of a history: the parameters of the chaos run."""
 
@@ -64,6 +75,7 @@ class Run(_Record):
     servers: int
     agents: int
     clients: int
+    fleet: Fleet | None = None
     operations: tuple[Op, ...] = ()  # that the load tries all the time
     probes: bool = False  # whether probe clients ran; their names start with p
     load: float = 0.0  # the load average at the start
@@ -315,6 +327,16 @@ class Sample(_Record):
     run_delay_s: float = 0.0  # its main thread's total wait for a CPU
 
 
+class ServerLoad(_Record):
+    """One reading of the work that a map server has done."""
+
+    kind: Literal["server load"] = "server load"
+    server: str
+    at: float
+    cpu_s: float  # of all its processes so far, including wireguard-go and those that have ended
+    messages: int | None  # that its present responders have served; None if it does not answer
+
+
 class Vanished(_Record):
     """A process that has exited or was replaced."""
 
@@ -378,6 +400,7 @@ Record: TypeAlias = Annotated[
     | Leadership
     | DeviceDump
     | Sample
+    | ServerLoad
     | Vanished
     | Logged
     | Final

@@ -9,8 +9,9 @@ from wgmap.errors import ConfigError
 from wgmap_chaos.checkers.result import Result
 from wgmap_chaos.history.history import History
 from wgmap_chaos.history.records import Run
-from wgmap_chaos.report import figures
+from wgmap_chaos.report import figures, fleet
 from wgmap_chaos.report.figures import Gap
+from wgmap_chaos.report.fleet import FleetRound
 
 NAME = "entry.jsonl"
 
@@ -37,6 +38,7 @@ class Entry(BaseModel):
     results: tuple[Checked, ...]
     broke_off: str = ""  # the error that aborted the run
     gaps: tuple[Gap, ...]
+    fleet: tuple[FleetRound, ...] = ()
 
 
 def entry(history: History, results: Sequence[Result]) -> Entry:
@@ -53,6 +55,7 @@ def entry(history: History, results: Sequence[Result]) -> Entry:
         results=checked,
         broke_off="".join(abort.error.partition("\n")[0] for abort in history.aborts),
         gaps=tuple(figures.gaps(history)),
+        fleet=tuple(fleet.rounds(history)),
     )
 
 

@@ -1,5 +1,7 @@
 """The plots of a chaos run's report."""
 
+from collections.abc import Callable
+from math import inf
 from pathlib import Path
 
 from matplotlib.axes import Axes
@@ -7,7 +9,7 @@ from matplotlib.figure import Figure
 
 from wgmap_chaos.history.history import History
 from wgmap_chaos.history.records import Call, Op, Outcome
-from wgmap_chaos.report import figures
+from wgmap_chaos.report import figures, fleet
 
 STEP_S = 1.0
 OPS = {Op.LOOKUP: "tab:blue", Op.REGISTER: "tab:green", Op.REFRESH: "tab:purple"}
@@ -15,18 +17,31 @@ _MAX_LABELS = 40  # with more rounds their names would cover each other
 
 
 def over_time(history: History, path: Path) -> None:
-    """Plot answer rates, latencies and packet losses, with the faults shaded behind them."""
-    figure = Figure(figsize=(14, 9), layout="constrained")
-    rates, times, flows = figure.subplots(3, 1, sharex=True)
-    for axes in (rates, times, flows):
-        _faults(history, axes, named=axes is flows)
-    _rates(history, rates)
-    _times(history, times)
-    _flows(history, flows)
-    flows.set_xlabel("seconds since the start")
+    """Plot answer rates, latencies and packet losses, with the faults shaded behind them.
+
+    A run with a fleet shows latencies, each server's load and the subscribed hosts instead.
+    """
+    panels = (
+        (_times, _messages, _cpu, _subscribed) if history.run.fleet else (_rates, _times, _flows)
+    )
+    figure = Figure(figsize=(14, 3 * len(panels)), layout="constrained")
+    rows = figure.subplots(len(panels), 1, sharex=True)
+    last = rows[-1]
+    for draw, axes in zip(panels, rows, strict=True):
+        _faults(history, axes, named=axes is last)
+        draw(history, axes)
+    _legend(rows[0])
+    last.set_xlabel("seconds since the start")
     if history.rounds:
-        flows.set_xlim(left=history.rounds[0].begun - history.run.begun)
+        last.set_xlim(left=history.rounds[0].begun - history.run.begun)
     figure.savefig(path, dpi=110)
+
+
+def _legend(axes: Axes) -> None:
+    columns = len(axes.get_lines())
+    axes.legend(
+        loc="lower right", bbox_to_anchor=(1, 1), ncols=columns, frameon=False, markerscale=5
+    )
 
 
 def _faults(history: History, axes: Axes, *, named: bool) -> None:
@@ -46,8 +61,12 @@ def _faults(history: History, axes: Axes, *, named: bool) -> None:
 
 def _answered(history: History, op: Op) -> list[Call]:
     """Return the successful requests of one type, without the final check after the last fault."""
-    end = history.declared_until
-    return [call for call in history.of(op, Outcome.OK) if history.aborts or call.begun < end]
+    return [call for call in history.of(op, Outcome.OK) if call.begun < _end(history)]
+
+
+def _end(history: History) -> float:
+    """Return the end of the last round, or infinity if the run broke off within one."""
+    return inf if history.aborts else history.declared_until
 
 
 def _rates(history: History, axes: Axes) -> None:
@@ -56,7 +75,6 @@ def _rates(history: History, axes: Axes) -> None:
         axes.plot(*zip(*points, strict=True) if points else ([], []), color=color, label=op.value)
     axes.set_ylim(bottom=0)
     axes.set_ylabel("answers per second")
-    axes.legend(loc="lower right", bbox_to_anchor=(1, 1), ncols=len(OPS), frameon=False)
 
 
 def _times(history: History, axes: Axes) -> None:
@@ -67,6 +85,36 @@ def _times(history: History, axes: Axes) -> None:
         axes.plot(times, latencies_ms, ".", markersize=2, color=color, label=op.value)
     axes.set_yscale("log")
     axes.set_ylabel("answered after (ms)")
+
+
+def _messages(history: History, axes: Axes) -> None:
+    _each_server(history, axes, lambda load: load.messages_per_s)
+    axes.set_ylabel("messages served per second")
+    _legend(axes)
+
+
+def _cpu(history: History, axes: Axes) -> None:
+    _each_server(history, axes, lambda load: 100 * load.cores)
+    axes.set_ylabel("CPU (% of a core)")
+
+
+def _each_server(history: History, axes: Axes, value: Callable[[fleet.Interval], float]) -> None:
+    """Plot a measure of each server's load during the rounds; the set-up would dwarf it."""
+    since = history.rounds[0].ended if history.rounds else history.run.begun
+    for server in history.run.server_names:
+        loads = fleet.intervals(history, server)
+        shown = [load for load in loads if since <= load.until <= _end(history)]
+        times = [load.until - history.run.begun for load in shown]
+        axes.plot(times, list(map(value, shown)), linewidth=1, label=server)
+    axes.set_ylim(bottom=0)
+
+
+def _subscribed(history: History, axes: Axes) -> None:
+    samples = [sample for sample in history.subscribed if sample.time <= _end(history)]
+    times = [sample.time - history.run.begun for sample in samples]
+    axes.plot(times, [sample.subscribed for sample in samples], color="black")
+    axes.set_ylim(0, 1.05 * history.run.clients)
+    axes.set_ylabel("hosts subscribed")
 
 
 def _flows(history: History, axes: Axes) -> None:

@@ -11,7 +11,9 @@ from pathlib import Path
 
 from wgmap_chaos.checkers.result import Result, verdict_of
 from wgmap_chaos.history.history import History
-from wgmap_chaos.report import figures, ledger
+from wgmap_chaos.history.records import Run
+from wgmap_chaos.report import figures, fleet, ledger
+from wgmap_chaos.report.fleet import FleetRound, Phases
 from wgmap_chaos.report.ledger import Entry
 
 PAGE = "report.html"
@@ -36,11 +38,16 @@ class Report:
         self._title = _title(history, results)
         self._findings = "".join(f"{line}\n" for line in findings(history, results))
         self._times = _timings(history), _counts(history)
+        self._fleet = fleet.rounds(history)
 
     def text(self) -> str:
         """Return the operations' durations, the verdicts and the failed rounds, as text."""
-        tables = map(_as_text, (*self._times, _results(self._results)))
-        return "\n".join((*tables, f"{self._findings}verdict: {verdict_of(self._results)}"))
+        parts = list(map(_as_text, self._times))
+        if self._fleet:
+            parts += map(_as_text, _fleet_tables(self._fleet))
+            parts.append(f"{_punctuality(self._fleet)}\n")
+        parts.append(_as_text(_results(self._results)))
+        return "\n".join((*parts, f"{self._findings}verdict: {verdict_of(self._results)}"))
 
     def write(self, out: Path) -> None:
         """Write page, summary and plot into a directory; raises OSError."""
@@ -60,6 +67,7 @@ class Report:
             _as_markdown(_results(self._results)),
             textwrap.indent(self._findings, "    "),
             f"![over time]({PLOT})\n",
+            f"## Fleet\n\n{FLEET_LEGEND}\n\n{fleet_markdown(self._fleet)}" if self._fleet else "",
             f"## Times\n\n{TIMES_LEGEND}\n",
             *map(_as_markdown, times),
             f"## Outages\n\n{GAPS_LEGEND}\n",
@@ -76,12 +84,34 @@ class Report:
             _as_html(_results(self._results)),
             f"<pre>{html.escape(self._findings)}</pre>" if self._findings else "",
             f'<img alt="over time" src="data:image/png;base64,{image}">',
+            self._fleet_html() if self._fleet else "",
             f"<h2>Times</h2><p>{TIMES_LEGEND}</p>",
             *map(_as_html, times),
             f"<h2>Outages</h2><p>{GAPS_LEGEND}</p>",
             _as_html(gaps),
         ]
         return "\n".join(parts) + "\n"
+
+    def _fleet_html(self) -> str:
+        tables = "".join(map(_as_html, _fleet_tables(self._fleet)))
+        return f"<h2>Fleet</h2><p>{FLEET_LEGEND}</p>{tables}<p>{_punctuality(self._fleet)}</p>"
+
+
+def fleet_markdown(rounds: Sequence[FleetRound]) -> str:
+    """Return the tables of a run with a fleet as Markdown, and whether its crowd kept up."""
+    return "\n".join((*map(_as_markdown, _fleet_tables(rounds)), f"{_punctuality(rounds)}\n"))
+
+
+def describe_lab(run: Run) -> str:
+    """Return the numbers of a run's servers, agents and simulated clients, in words."""
+    servers = f"{run.servers} servers ({run.engine})"
+    if run.fleet is None:
+        return f"{servers}, {run.agents} agents, {run.clients} simulated clients"
+    return (
+        f"{servers} with {run.fleet.responders} responders each, {run.agents} agents,"
+        f" {run.clients:,} simulated hosts in {run.fleet.tenants:,} tenants,"
+        f" all on {run.fleet.cores} cores"
+    )
 
 
 def gap_table(entries: Iterable[Entry]) -> str:
@@ -185,6 +215,50 @@ def _gaps(gaps: Iterable[figures.Gap]) -> Table:
     return [header, *rows]
 
 
+def _fleet_tables(rounds: Sequence[FleetRound]) -> tuple[Table, Table]:
+    """Return the table of the hosts' service in each round, and that of the servers' load."""
+    hosts = [("round", "lookups' pause", "fewest subscribed", "all subscribed after", "crowd late")]
+    servers = [
+        ("before / during / after", "load", *(burden.server for burden in rounds[0].servers))
+    ]
+    for each in rounds:
+        # Rounding down, so that 100 % means every host.
+        fewest = (
+            None if each.fewest_subscribed is None else math.floor(100 * each.fewest_subscribed)
+        )
+        hosts.append(
+            (
+                f"{each.number}: {each.fault} ({', '.join(each.victims)})",
+                "" if each.pause_s is None else f"{each.pause_s:.2f} s",
+                "" if fewest is None else f"{fewest} %",
+                "never" if each.subscribed_after_s is None else f"{each.subscribed_after_s:.0f} s",
+                f"{each.crowd_late_s:.2f} s",
+            )
+        )
+        messages = (_phases(burden.messages_per_s) for burden in each.servers)
+        cpu = (_phases(burden.cores, 100) for burden in each.servers)
+        servers.append((f"{each.number}: {each.fault}", "messages/s", *messages))
+        servers.append(("", "CPU %", *cpu))
+    return hosts, servers
+
+
+def _phases(phases: Phases, factor: float = 1) -> str:
+    values = phases.before, phases.during, phases.after
+    return " / ".join(f"{factor * value:.0f}" for value in values)
+
+
+def _punctuality(rounds: Sequence[FleetRound]) -> str:
+    """Say whether the simulated hosts kept to their timers, and so made the claimed load."""
+    behind = [f"{each.number}" for each in rounds if each.crowd_late_s > fleet.BEHIND_S]
+    if not behind:
+        return f"The crowd kept to its timers within {fleet.BEHIND_S:g} s."
+    return (
+        f"The crowd FELL BEHIND its timers by more than {fleet.BEHIND_S:g} s in round"
+        f" {', '.join(behind)}. The load was then lower than claimed, and times are too long:"
+        " use an idle machine, or fewer HOSTS."
+    )
+
+
 def findings(history: History, results: Sequence[Result]) -> list[str]:
     """Return the lines that explain a verdict, with the command that repeats each failed round."""
     lines = [f"left out: {fault}" for fault in history.run.left_out]
@@ -212,8 +286,7 @@ def _round_at(history: History, at: float | None) -> int:
 
 def _title(history: History, results: Sequence[Result]) -> str:
     run = history.run
-    sizes = f"{run.servers} servers ({run.engine}), {run.agents} agents"
-    sizes += f", {run.clients} simulated clients"
+    sizes = describe_lab(run)
     return f"Chaos: {verdict_of(results)}; seed {run.seed}, {sizes}, commit {run.commit}"
 
 
@@ -237,6 +310,13 @@ TIMES_LEGEND = (
     "No time is part of the verdict. The times include outages, in which operations also fail. The"
     " last column is the share of its time that the most starved daemon waited for a core during"
     " the worst operation."
+)
+FLEET_LEGEND = (
+    "The pause is the longest time without an answer to the probes' lookups, and never less than"
+    " their interval. A host is subscribed while a running server would tell it of each contact's"
+    " move; the time until all are counts from the heal. A server's load is the mean just before"
+    " the fault, while that is held, and from the heal to the round's end. CPU is in percent of one"
+    " core, for all its processes and wireguard-go."
 )
 GAPS_LEGEND = (
     "Each kind of round, in seconds: median / worst. Lookups, registers, refreshes: the longest"

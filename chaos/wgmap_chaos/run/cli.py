@@ -36,13 +36,15 @@ class NotJudgedError(WgmapError):
     "name",
     default="default",
     metavar="NAME",
-    help="default, gateways, upgrade, release, raft or etcd (servers only), or a TOML file.",
+    help="default, fleet, gateways, upgrade, release, raft or etcd (servers only), or a TOML file.",
 )
 @click.option("--seed", type=int, help="Override the scenario's seed.")
 @click.option("--engine", type=ENGINES, help="Override the servers' engine.")
 @click.option("--servers", type=int, help="Override the number of servers.")
 @click.option("--responders", type=int, help="Override the number of responders per server.")
 @click.option("--agents", type=int, help="Override the number of agents.")
+@click.option("--hosts", type=int, help="Override the number of simulated hosts.")
+@click.option("--tenants", type=int, help="Override the number of their tenants.")
 @click.option("--minutes", type=float, help="Play further rounds for this long.")
 @click.option("--rounds", metavar="NUMBERS", help="Play only these rounds, such as 7 or 1-20,33.")
 @click.option("--list", "only_lists", is_flag=True, help="List the rounds, and play none.")
@@ -59,23 +61,16 @@ def run(
 
     The exit code is 0 if all promises held, 1 if one broke, and 2 if the run was not judged.
     """
-    from pydantic import ValidationError
-
     from wgmap_chaos.checkers import all as checkers
     from wgmap_chaos.report import writing
     from wgmap_chaos.run import scenario, schedule
     from wgmap_chaos.run.runner import Runner
 
-    settings = scenario.load(name).model_dump()
-    settings["run"] |= {key: value for key, value in overrides.items() if value is not None}
-    try:
-        chosen = scenario.Scenario.model_validate(settings)
-    except ValidationError as error:
-        problem = error.errors()[0]
-        raise ConfigError(f"--{problem['loc'][-1]}: {problem['msg']}") from error
-    given = {
-        key: value for key, value in overrides.items() if value is not None and key != "minutes"
-    }
+    given = {key: value for key, value in overrides.items() if value is not None}
+    chosen = scenario.load(name, **given)
+    given.pop("minutes", None)
+    if chosen.run.fleet:  # Another machine would choose another size.
+        given |= {"hosts": chosen.load.clients, "tenants": chosen.load.tenants}
     command = _command(name, given | {"seed": chosen.run.seed})
     runner = Runner(chosen, command, () if rounds is None else schedule.parse_numbers(rounds))
     if only_lists:

@@ -2,6 +2,7 @@
 
 Hold and recovery are *stages*. Each lasts until all events that ``checkers.progress`` expects in it
 have occurred, or until the timeout that means "stuck". The workloads run all the time.
+With a fleet, the round then goes on until all hosts are subscribed.
 """
 
 import asyncio
@@ -10,7 +11,7 @@ from contextlib import AsyncExitStack
 from random import Random
 
 from wgmap.clock import now
-from wgmap_chaos.checkers import progress
+from wgmap_chaos.checkers import progress, subscriptions
 from wgmap_chaos.checkers.progress import Expectation
 from wgmap_chaos.history.file import Recorder
 from wgmap_chaos.history.records import Fault, Round, Stage
@@ -53,15 +54,19 @@ class Rounds:
         Raises StuckError if the lab does not recover, and LabError if a fault cannot be injected.
         """
         self.current = planned.number
+        await asyncio.sleep(planned.calm_s)
         begun = now()
         line = await self._disturb(planned) if planned.kinds else ""
         healed = now()
         deadline = Deadline(STUCK_S)
         await self._converge(deadline)
         missing = await self._wait_for_effects(healed, deadline, is_hold=False)
+        is_subscribed = bool(missing) or await self._wait_for_subscriptions(healed)
         self._record(Round(number=planned.number, begun=begun, ended=now()))
         if missing:
             raise StuckError(f"no recovery within {STUCK_S:.0f} s: {progress.describe(missing[0])}")
+        if not is_subscribed:
+            raise StuckError(f"not all hosts were subscribed within {subscriptions.BOUND_S:.0f} s")
         return f"{line}, recovered in {now() - healed:.0f} s"
 
     async def _disturb(self, planned: PlannedRound) -> str:
@@ -109,6 +114,18 @@ class Rounds:
         stage, missing = await self._poll(stage.model_copy(update={"due": stage.ended}), deadline)
         self._record(stage)
         return missing
+
+    async def _wait_for_subscriptions(self, healed: float) -> bool:
+        """Wait until all hosts of a fleet are subscribed, and return whether that has happened."""
+        if self._history.run.fleet is None:
+            return True
+        # The checker needs a sample from after its bound.
+        deadline = Deadline(healed + subscriptions.BOUND_S + LAST_LOOK_S - now())
+        while subscriptions.all_subscribed_after_s(self._history, healed) is None:
+            if not deadline.remaining:
+                return False
+            await asyncio.sleep(POLL_S)
+        return True
 
     async def _poll(
         self, stage: Stage, deadline: Deadline, *checkers: str

@@ -17,12 +17,14 @@ from wgmap_chaos.faults import releases, snapshots, wallclock
 from wgmap_chaos.faults.gateways import DEVICES
 from wgmap_chaos.history import file
 from wgmap_chaos.history.history import History
-from wgmap_chaos.history.records import Abort, Op, Run
+from wgmap_chaos.history.records import Abort, Fleet, Op, Run
 from wgmap_chaos.lab import interruption
 from wgmap_chaos.lab.errors import StuckError
 from wgmap_chaos.lab.interruption import interruptible
 from wgmap_chaos.lab.lab import Lab
+from wgmap_chaos.run.fleet import Machine
 from wgmap_chaos.run.load import Load
+from wgmap_chaos.run.meter import measure_servers
 from wgmap_chaos.run.rounds import WITHOUT_FAULTS, Rounds
 from wgmap_chaos.run.scenario import Scenario
 from wgmap_chaos.run.schedule import PlannedRound, Schedule
@@ -82,7 +84,10 @@ class Runner:
             await portal.open_api(lab)
         load = Load(scenario, lab, recorder)
         rounds = Rounds(lab, recorder, load.converge, load.update_server_keys)
-        async with running(Watch(lab, recorder.add).run()), load.applied():
+        observers = [Watch(lab, recorder.add).run()]
+        if scenario.run.fleet:
+            observers.append(measure_servers(lab, scenario.run.responders, recorder.add))
+        async with running(*observers), load.applied():
             self._rounds = rounds
             await rounds.play(WITHOUT_FAULTS)
             for planned in self._all_rounds():
@@ -123,6 +128,13 @@ class Runner:
         }
         # A run of only some rounds must reach a proportional part of the minimum counts.
         owed = {name: int(count * self._share) for name, count in self._scenario.minimums.items()}
+        fleet = Fleet(
+            tenants=load.tenants,
+            responders=settings.responders,
+            contacts_per_hour=load.contacts_per_hour,
+            moves_per_day=load.moves_per_day,
+            cores=Machine.this().cores,
+        )
         return Run(
             command=self._command,
             commit=commit(),
@@ -131,6 +143,7 @@ class Runner:
             servers=settings.servers,
             agents=settings.agents,
             clients=load.clients,
+            fleet=fleet if settings.fleet else None,
             operations=tuple(op for op, rate in rates.items() if rate),
             probes=load.probes > 0,
             load=os.getloadavg()[0],

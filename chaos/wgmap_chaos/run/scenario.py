@@ -6,17 +6,20 @@ The built-in scenarios are in ``scenarios/``. An unknown key is an error that na
 from pathlib import Path
 from typing import Annotated, Literal, Self
 
-from pydantic import BeforeValidator, Field, field_validator, model_validator
+from pydantic import BeforeValidator, Field, ValidationError, field_validator, model_validator
 
 from wgmap import config
 from wgmap.config import Section
+from wgmap.errors import ConfigError
 from wgmap_chaos.checkers.all import NAMES
 from wgmap_chaos.lab.topology import Engine, GroupOptions, NatGroup
+from wgmap_chaos.run import fleet
 from wgmap_chaos.workloads.attacks import MAX_PREFIXES
 from wgmap_cluster.config import MAX_RESPONDERS
 
 BUILT_IN = Path(__file__).with_name("scenarios")
-MAX_CLIENTS = 200_000
+MAX_CLIENTS = fleet.MAX_HOSTS
+SIZES = {"hosts": "clients", "tenants": "tenants"}  # option -> key of [load]
 
 Seconds = Annotated[float, Field(ge=0, le=3600)]
 Rate = Annotated[float, Field(ge=0, le=10_000)]
@@ -43,6 +46,9 @@ class RunSection(Section):
     nat: tuple[NatField, ...] = ()  # as in ``lab up --nat``: "a2,a3=keep"
     group: GroupField | None = None  # as in ``lab up --group``: "access=a2,a3"; it gets devices
     shared_gateway: bool = False  # with a tenant that uses its exit, and has a host without UDP
+    # The clients stand for an ISP's hosts: ``fleet.py`` chooses their number and rates, each round
+    # waits until all are subscribed, and the report shows the servers' load.
+    fleet: bool = False
     upgrade_from: str = ""  # the commit of the other release; default: this one with other rules
 
     @field_validator("agents")
@@ -107,6 +113,8 @@ class FaultsSection(Section):
     partners: tuple[str, ...] = ()
     together: Share = 0.25  # the probability of that
     hold_s: tuple[Seconds, Seconds] = (1.0, 8.0)  # the range of a hold's least duration
+    calm_s: Seconds = 0.0  # before each round
+    in_order: bool = False  # The rounds come as listed, and the seed chooses only their victims.
 
     @model_validator(mode="after")
     def _check_range(self) -> Self:
@@ -133,7 +141,23 @@ class Scenario(Section):
         return minimums
 
 
-def load(name: str) -> Scenario:
-    """Load a built-in scenario by name, or else the file at that path; raises ConfigError."""
+def load(name: str, **overrides: float | str) -> Scenario:
+    """Load a built-in scenario by name, or else the file at that path; raises ConfigError.
+
+    ``overrides`` are the options of ``wgmap-chaos run``: keys of ``[run]``, and those in ``SIZES``.
+    """
     built_in = {path.stem: path for path in BUILT_IN.glob("*.toml")}
-    return config.load(built_in.get(name, Path(name)), Scenario)
+    written = config.load(built_in.get(name, Path(name)), Scenario)
+    settings = written.model_dump()
+    settings["load"] = written.load.model_dump(exclude_unset=True)
+    for option, value in overrides.items():
+        settings["load" if option in SIZES else "run"][SIZES.get(option, option)] = value
+    if written.run.fleet:
+        settings["load"] = fleet.complete(settings["load"], fleet.Machine.this())
+    try:
+        return Scenario.model_validate(settings)
+    except ValidationError as error:
+        problem = error.errors()[0]
+        key = problem["loc"][-1]
+        option = "hosts" if key in ("load", "clients") else key
+        raise ConfigError(f"--{option}: {problem['msg']}") from error

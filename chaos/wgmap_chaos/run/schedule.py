@@ -25,6 +25,7 @@ class PlannedRound:
     kinds: tuple[FaultType, ...]
     hold_s: float = 0.0  # at least
     seed: int = 0  # chooses the victims
+    calm_s: float = 0.0  # before the first fault
 
     @property
     def name(self) -> str:
@@ -75,13 +76,14 @@ class Schedule:
     def round(self, number: int) -> PlannedRound:
         """Return the plan of the round with this number, counted from 1."""
         passes, position = divmod(number - 1, self.length)
-        kinds = self._rng(f"pass {passes}").sample(self._entries, self.length)[position]
+        shuffled = self._rng(f"pass {passes}").sample(self._entries, self.length)
+        kinds = (self._entries if self._faults.in_order else shuffled)[position]
         rng = self._rng(f"round {number}")
         partners = [other for other in self._partners if not kinds[0].excludes(other)]
         if len(kinds) == 1 and partners and rng.random() < self._faults.together:
             kinds = rng.choice(partners), *kinds
         hold_s = max(rng.uniform(*self._faults.hold_s), *(kind.hold_s for kind in kinds))
-        return PlannedRound(number, kinds, hold_s, rng.getrandbits(64))
+        return PlannedRound(number, kinds, hold_s, rng.getrandbits(64), self._faults.calm_s)
 
     def select(self, numbers: Sequence[int]) -> list[PlannedRound]:
         """Return the plans of these rounds, except those that this machine cannot inject."""

@@ -10,6 +10,7 @@ from wgmap_chaos.history.records import (
     Call,
     DeviceDump,
     Fault,
+    Fleet,
     Flow,
     HostilePeer,
     Op,
@@ -24,6 +25,8 @@ from wgmap_chaos.history.records import (
 RUN = Run(
     command="make chaos", commit="", seed=1, servers=3, agents=2, clients=2, begun=0, staleness_s=1
 )
+FLEET = Fleet(tenants=50, responders=2, contacts_per_hour=30, moves_per_day=2, cores=2)
+FLEET_RUN = RUN.model_copy(update={"clients": 200, "fleet": FLEET})
 ROUND_S = 100.0
 GATEWAYS = "a2", "a3"
 SERVER_DOWN = Effect(("ms3",), ("replica",), down=("ms3",))

@@ -8,14 +8,14 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from support.builders.chaos_run import NO_QUORUM, RUN, SERVER_DOWN, call
+from support.builders.chaos_run import FLEET_RUN, NO_QUORUM, RUN, SERVER_DOWN, call
 from support.waiting import eventually
 from wgmap.clock import now
-from wgmap_chaos.checkers import progress
+from wgmap_chaos.checkers import progress, subscriptions
 from wgmap_chaos.faults.fault import FaultType
 from wgmap_chaos.history.effect import Effect
 from wgmap_chaos.history.file import Recorder
-from wgmap_chaos.history.records import Op
+from wgmap_chaos.history.records import Op, Subscribed
 from wgmap_chaos.lab.errors import LabError, StuckError
 from wgmap_chaos.run import rounds
 from wgmap_chaos.run.schedule import PlannedRound
@@ -94,6 +94,28 @@ async def test_the_timeout_ends_hold_and_recovery_and_both_are_recorded_as_stuck
         await player.play(player.fault("kill", SERVER_DOWN))
     found = [text for result in progress.check(player.recorder.history) for text in result.broken]
     assert found == ["stuck while the faults were held: register", "stuck after the heal: register"]
+
+
+async def test_a_fleets_round_ends_only_when_all_hosts_are_subscribed(player: Player) -> None:
+    history = player.recorder.history
+    history.runs[0] = FLEET_RUN
+    task = player.play(player.fault("kill", NO_QUORUM))
+    await eventually(lambda: len(history.stages) == 2)
+    player.recorder.add(Subscribed(time=now(), hosts=200, subscribed=199))
+    await asyncio.sleep(0.05)  # the window in which the round must not end
+    assert not history.rounds
+    player.recorder.add(Subscribed(time=now(), hosts=200, subscribed=200))
+    assert "recovered" in await task
+
+
+async def test_a_fleet_that_is_not_subscribed_within_the_bound_is_stuck(
+    player: Player, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(subscriptions, "BOUND_S", 0.01)
+    monkeypatch.setattr(rounds, "LAST_LOOK_S", 0.01)
+    player.recorder.history.runs[0] = FLEET_RUN
+    with pytest.raises(StuckError, match="not all hosts were subscribed"):
+        await player.play(player.fault("kill", NO_QUORUM))
 
 
 async def test_a_fault_is_healed_if_the_next_cannot_be_injected(player: Player) -> None:

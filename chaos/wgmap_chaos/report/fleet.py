@@ -1,0 +1,139 @@
+"""The figures of a run with a fleet: each server's load, and the hosts' subscriptions. No I/O."""
+
+import itertools
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from wgmap_chaos.checkers.subscriptions import all_subscribed_after_s
+from wgmap_chaos.history.history import History
+from wgmap_chaos.history.records import CROWD, Round
+from wgmap_chaos.report import figures
+
+BEFORE_S = 5.0  # the period before a fault whose load is shown for comparison
+# A crowd that is later than this no longer acts as agents do: they give up on a server after 1 s.
+BEHIND_S = 1.0
+
+
+class Interval(NamedTuple):
+    """A server's load between two readings."""
+
+    since: float
+    until: float
+    messages_per_s: float
+    cores: float
+
+
+@dataclass(frozen=True, slots=True)
+class Phases:
+    """A mean value before a round's faults, while they are held, and from the heal to its end."""
+
+    before: float
+    during: float
+    after: float
+
+
+@dataclass(frozen=True, slots=True)
+class Burden:
+    """The load of one server around a round of faults."""
+
+    server: str
+    messages_per_s: Phases
+    cores: Phases  # of all its processes, with wireguard-go
+
+
+@dataclass(frozen=True, slots=True)
+class FleetRound:
+    """What one round of faults did to a fleet. Times are in seconds; None if not observed."""
+
+    number: int
+    fault: str
+    victims: tuple[str, ...]
+    pause_s: float | None  # the longest time without an answer to a lookup
+    fewest_subscribed: float | None  # the share of the hosts
+    subscribed_after_s: float | None  # from the heal, until all hosts were
+    crowd_late_s: float  # the longest delay of the crowd's own timers
+    servers: tuple[Burden, ...]
+
+
+def intervals(history: History, server: str) -> list[Interval]:
+    """Return a server's load between each two of its readings.
+
+    A server that does not answer serves nothing. The interval in which a responder's counters
+    start again from 0 has no messages either, because their number is unknown.
+    """
+    readings = [each for each in history.server_loads if each.server == server]
+    loads = []
+    counted = None
+    for earlier, later in itertools.pairwise(readings):
+        if earlier.messages is not None:
+            counted = earlier.messages
+        messages = 0
+        if counted is not None and later.messages is not None:
+            messages = max(0, later.messages - counted)
+        seconds = later.at - earlier.at
+        cores = (later.cpu_s - earlier.cpu_s) / seconds
+        loads.append(Interval(earlier.at, later.at, messages / seconds, cores))
+    return loads
+
+
+def rounds(history: History) -> list[FleetRound]:
+    """Return the figures of each round of faults; none for a run without a fleet."""
+    if history.run.fleet is None:
+        return []
+    loads = {server: intervals(history, server) for server in history.run.server_names}
+    played = (each for each in history.rounds if each.number)
+    gaps = figures.gaps(history)
+    return [_round(history, each, gap, loads) for each, gap in zip(played, gaps, strict=True)]
+
+
+def _round(
+    history: History, played: Round, gap: figures.Gap, loads: dict[str, list[Interval]]
+) -> FleetRound:
+    hold, recovery = (stage for stage in history.stages if stage.round == played.number)
+    periods = (
+        (played.begun - BEFORE_S, played.begun),
+        (hold.begun, hold.ended),
+        (hold.ended, played.ended),
+    )
+    burdens = []
+    for server, load in loads.items():
+        messages, cores = zip(*(_mean(load, *period) for period in periods), strict=True)
+        burdens.append(Burden(server, Phases(*messages), Phases(*cores)))
+    shares = [
+        sample.subscribed / sample.hosts
+        for sample in history.subscribed
+        if played.begun <= sample.time <= played.ended
+    ]
+    effects = history.effects_of(played.number)
+    victims = [host for effect in effects for host in effect.down or effect.targets]
+    return FleetRound(
+        number=played.number,
+        fault=gap.fault,
+        victims=tuple(host for host in loads if host in victims),
+        pause_s=gap.lookups,
+        fewest_subscribed=min(shares, default=None),
+        subscribed_after_s=all_subscribed_after_s(history, recovery.begun),
+        crowd_late_s=_worst_lateness_s(history, played),
+        servers=tuple(burdens),
+    )
+
+
+def _mean(loads: Sequence[Interval], since: float, until: float) -> tuple[float, float]:
+    """Return the messages per second and the cores in use, over the observed part of a period."""
+    seconds = messages = cpu_s = 0.0
+    for load in loads:
+        overlap_s = max(0.0, min(until, load.until) - max(since, load.since))
+        seconds += overlap_s
+        messages += overlap_s * load.messages_per_s
+        cpu_s += overlap_s * load.cores
+    return (messages / seconds, cpu_s / seconds) if seconds else (0.0, 0.0)
+
+
+def _worst_lateness_s(history: History, played: Round) -> float:
+    delays = (
+        late.by_s
+        for late in history.lates
+        if late.who == CROWD and late.at <= played.ended and played.begun <= late.at + late.by_s
+    )
+    return max(delays, default=0.0)

@@ -1,0 +1,42 @@
+"""Put the picture and the figures of a chaos run into the guide: publish_chaos.py DIRECTORY...
+
+The guide shows the picture of a run on the embedded log, of the plain scenario and of a fleet. It
+also has a fleet's tables for each engine.
+"""
+
+import re
+import shutil
+import sys
+from pathlib import Path
+
+from wgmap.errors import ConfigError
+from wgmap_chaos.checkers.result import Verdict
+from wgmap_chaos.lab.topology import Engine
+from wgmap_chaos.report import ledger, writing
+
+DOCS = Path(__file__).resolve().parent.parent / "docs"
+
+
+def publish(directory: Path, docs: Path = DOCS) -> None:
+    """Publish the run whose report is in a directory; raises ConfigError unless it has held."""
+    [entry] = ledger.read([directory / ledger.NAME])
+    run = entry.run
+    if any(result.word != Verdict.HELD for result in entry.results):
+        raise ConfigError(f"{directory}: this run has not held; see its report")
+    if run.engine == Engine.EMBEDDED:
+        picture = "chaos-fleet.png" if run.fleet else "chaos.png"
+        shutil.copyfile(directory / writing.PLOT, docs / "pictures" / picture)
+    if run.fleet:
+        origin = f"{writing.describe_lab(run)}; {entry.minutes:.0f} minutes, commit {run.commit}."
+        text = f"\n\n{origin}\n\n{writing.fleet_markdown(entry.fleet)}\n"
+        section = re.compile(rf"(?s)(<!-- fleet-{run.engine} -->).*?(<!-- /fleet-{run.engine} -->)")
+        guide = docs / "internals/chaos.md"
+        guide.write_text(section.sub(lambda match: match[1] + text + match[2], guide.read_text()))
+
+
+if __name__ == "__main__":
+    try:
+        for argument in sys.argv[1:] or sys.exit(__doc__):
+            publish(Path(argument))
+    except ConfigError as error:
+        sys.exit(str(error))
