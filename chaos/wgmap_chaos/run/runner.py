@@ -86,7 +86,7 @@ class Runner:
         rounds = Rounds(lab, recorder, load.converge, load.update_server_keys)
         observers = [Watch(lab, recorder.add).run()]
         if scenario.run.fleet:
-            observers.append(measure_servers(lab, scenario.run.responders, recorder.add))
+            observers.append(measure_servers(lab, recorder.add))
         async with running(*observers), load.applied():
             self._rounds = rounds
             await rounds.play(WITHOUT_FAULTS)

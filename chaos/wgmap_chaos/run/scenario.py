@@ -158,6 +158,6 @@ def load(name: str, **overrides: float | str) -> Scenario:
         return Scenario.model_validate(settings)
     except ValidationError as error:
         problem = error.errors()[0]
-        key = problem["loc"][-1]
+        key = str(problem["loc"][-1])
         option = "hosts" if key in ("load", "clients") else key
         raise ConfigError(f"--{option}: {problem['msg']}") from error
