@@ -31,7 +31,7 @@ from wgmap_cluster.config import ControlSection
 from wgmap_cluster.runtime import resource_reports
 from wgmap_cluster.runtime.rate_limit import round_robin
 from wgmap_cluster.state.state import SMALL_CLUSTER_TENANTS, State
-from wgmap_cluster.stream.messages import sum_counters
+from wgmap_cluster.stream.counters import combine_counters
 
 PREFIX = "wgmap_server"
 MAX_TROUBLED_TENANTS = 1000  # that get series for one kind of trouble
@@ -111,7 +111,9 @@ RESPONDER = (
     MetricSpec("lookup.received", "Map-Requests that were served."),
     MetricSpec("lookup.traced", "Traced Map-Requests, answered with a report."),
     MetricSpec("backlog.replaced", "Repeated datagrams whose first copy was still waiting."),
-    MetricSpec("shed.", "Datagrams dropped: more came than could be served.", "class"),
+    MetricSpec(
+        "shed.", "Datagrams dropped: more came than could be served or handed over.", "class"
+    ),
     MetricSpec("subscriptions.evicted", "Subscriptions evicted in favour of newer ones."),
     MetricSpec("subscriptions.refused", "Subscriptions of agents that have too many."),
     MetricSpec(
@@ -119,7 +121,7 @@ RESPONDER = (
         "1 if a subscription was evicted in the last 10 minutes.",
         is_gauge=True,
     ),
-    MetricSpec("index", "Last index of the log that the tables hold in full.", is_gauge=True),
+    MetricSpec("index", "Last index of the log that all responders hold in full.", is_gauge=True),
     MetricSpec("tenants_notifying", "Tenants with notifications not yet sent.", is_gauge=True),
     MetricSpec("notifications_pending", "Notifications not yet acknowledged.", is_gauge=True),
     MetricSpec(
@@ -250,11 +252,12 @@ async def serve(
 def ready(replica: ReplicaClient) -> Health:
     """Check whether this server answers authoritatively and would accept a registration."""
     last_status = replica.last_status
+    has_responder = last_status is not None and last_status.responding > 0
     return Health(
         {
             "leader": last_status is not None and last_status.status.leader is not None,
             "lease": now() < replica.lease_until,
-            "responder": last_status is not None and last_status.responding > 0,
+            "responder": has_responder and not replica.note().silent_responders,
             "not_restoring": not replica.machine.state.cluster.restoring,
         }
     )
@@ -271,7 +274,7 @@ def families(
     counters = replica.counters()
     last_status = replica.last_status
     state = replica.machine.state
-    responders = sum_counters(counters["responders"])
+    responders = combine_counters(counters["responders"])
     log = counters["log"]
     health = ready(replica)
     counts = state.counts()
