@@ -27,6 +27,7 @@ from wgmap.protocol.shared_gateways import SEATS
 from wgmap_agent.core.control.registration import MAX_RETRY_S
 from wgmap_agent.core.control.subscriptions import WANTED_SERVERS
 from wgmap_agent.gateway.client import POLL_INTERVAL_S
+from wgmap_chaos.run.fleet import CONTACTS_PER_HOUR, MOVES_PER_DAY, RENEWALS_PER_HOUR
 
 SMALL_RUN = 1_000  # agents
 LARGE_RUN = 20_000
@@ -37,11 +38,8 @@ ENGINES = ("embedded", "etcd")  # likewise
 TENANTS_MEASURED = 30  # in the case ``tenants`` of ``devices``
 RESPONDER_COUNTS = (1, 2, 4)  # in ``responders``
 
-# The assumed behaviour of an average agent. Half of its peers stay for hours, and are renewed.
-CONTACTS_PER_HOUR = 20
-RENEWALS_PER_HOUR = 20
-PEERS = 20  # to which it has a tunnel at any time
-MOVES_PER_DAY = 2
+# An average agent's rates are those of the scenario ``fleet``.
+PEERS = 20  # to which it has a tunnel at any time; half of them stay for hours, and are renewed
 # The part of a dead server's subscriptions that are replaced in the busiest minute, as seen by the
 # busiest survivor. ``tests/sim/test_server_load.py`` checks it, also for agents of release 0.3.
 REPLACED_IN_A_MINUTE = 0.7

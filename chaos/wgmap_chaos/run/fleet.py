@@ -7,9 +7,9 @@ import psutil
 
 from wgmap.wg.userspace import MAX_PEERS
 
-# The assumed behaviour of an average agent, here and in the sizing. It makes 20 first contacts an
-# hour, and renews 20 mappings an hour, each for half the cost of a first contact.
-CONTACTS_PER_HOUR = 20 + 20 / 2
+# The assumed behaviour of an average agent, here and in the sizing.
+CONTACTS_PER_HOUR = 20
+RENEWALS_PER_HOUR = 20  # of mappings
 MOVES_PER_DAY = 2
 
 HOSTS_PER_TENANT = 3
@@ -48,7 +48,8 @@ def complete(given: dict[str, float], machine: Machine) -> dict[str, float]:
     defaults = {
         "clients": hosts,
         "tenants": hosts // HOSTS_PER_TENANT,
-        "contacts_per_hour": CONTACTS_PER_HOUR,
+        # A run ends before any mapping expires. A renewal costs half as much as a contact.
+        "contacts_per_hour": CONTACTS_PER_HOUR + RENEWALS_PER_HOUR / 2,
         "moves_per_day": MOVES_PER_DAY,
     }
     return defaults | given
