@@ -34,17 +34,20 @@ class Rounds:
         recorder: Recorder,
         converge: Callable[[Deadline], Awaitable[None]],
         on_rekey: Callable[[], None],
+        flush: Callable[[], Awaitable[None]],
     ) -> None:
         """Prepare to inject faults into a lab, and to record them.
 
         ``converge`` waits until the lab has recovered. ``on_rekey`` is called when a fault has
-        given a server new keys.
+        given a server new keys. ``flush`` waits until the history has all that other processes
+        have recorded so far.
         """
         self._lab = lab
         self._record = recorder.add
         self._history = recorder.history
         self._converge = converge
         self._on_rekey = on_rekey
+        self._flush = flush
         self.current = 0  # the number of the round that has begun last
 
     async def play(self, planned: PlannedRound) -> str:
@@ -119,6 +122,8 @@ class Rounds:
         """
         while True:
             stage = stage.model_copy(update={"ended": now()})
+            # A record that came later could add an expectation to a stage that has already ended.
+            await self._flush()
             expected = progress.expectations(self._history, stage, *checkers)
             missing = [expectation for expectation in expected if expectation.met_at is None]
             if not (missing and deadline.remaining):

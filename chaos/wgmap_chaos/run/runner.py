@@ -81,7 +81,7 @@ class Runner:
         if scenario.load.hostile_tenant or scenario.run.shared_gateway:
             await portal.open_api(lab)
         load = Load(scenario, lab, recorder)
-        rounds = Rounds(lab, recorder, load.converge, load.update_server_keys)
+        rounds = Rounds(lab, recorder, load.converge, load.update_server_keys, load.flush)
         async with running(Watch(lab, recorder.add).run()), load.applied():
             self._rounds = rounds
             await rounds.play(WITHOUT_FAULTS)

@@ -4,6 +4,7 @@ The host is a namespace on the lab's underlay. Its name carries the lab's id, so
 removes it too. The network emulator (``lab.netem``) delays packets to it, but not packets from it.
 """
 
+import asyncio
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -24,6 +25,7 @@ CONTROL_PORT = 51822
 ADDRESS = UNDERLAY4[10]  # between the addresses of the servers and those of the agents
 FIRST_INSTANCE_ID = 101  # The cluster gives lower ones to the hostile tenant and its bystander.
 BATCH = 100  # peers in one import request
+CONCURRENT_TENANTS = 8  # that are being added, so that they share the log's writes to disk
 
 
 def create(lab: Topology) -> str:
@@ -70,10 +72,14 @@ def enrol(server: ServerEntry, peers: Sequence[Mapping[str, object]]) -> None:
 async def add_tenants(lab: Lab, count: int) -> list[int]:
     """Add tenants with the cluster's overlay; return their instance IDs. Raises LabError."""
     numbers = list(range(FIRST_INSTANCE_ID, FIRST_INSTANCE_ID + count))
-    for number in numbers:
-        await lab.change(
-            "POST", "/v1/tenants", {"name": _tenant_name(number), "instance_id": number}
-        )
+    queue = iter(numbers)
+
+    async def work() -> None:
+        for number in queue:
+            body: dict[str, object] = {"name": _tenant_name(number), "instance_id": number}
+            await lab.change("POST", "/v1/tenants", body)
+
+    await asyncio.gather(*(work() for _ in range(CONCURRENT_TENANTS)))
     return numbers
 
 

@@ -27,6 +27,7 @@ class Player:
     def __init__(self, recorder: Recorder) -> None:
         self.recorder = recorder
         self.steps: list[str] = []
+        self.flush = AsyncMock()
 
     def fault(self, name: str, effect: Effect | None) -> FaultType:
         @asynccontextmanager
@@ -42,7 +43,7 @@ class Player:
         return FaultType(name, name, inject)
 
     def play(self, *kinds: FaultType) -> asyncio.Task[str]:
-        player = rounds.Rounds(Mock(), self.recorder, AsyncMock(), Mock())
+        player = rounds.Rounds(Mock(), self.recorder, AsyncMock(), Mock(), self.flush)
         return asyncio.create_task(player.play(PlannedRound(1, kinds)))
 
     def register(self) -> None:
