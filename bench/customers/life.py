@@ -30,6 +30,7 @@ from typing import Any, NamedTuple
 import click
 import tomli_w
 from msgspec.structs import replace
+from wgmap_chaos.workloads.raw_client import RawTunnel
 
 from bench.customers import rows
 from bench.runner import Run
@@ -53,7 +54,6 @@ from wgmap_chaos.lab.topology import CONTROL_PREFIX, OVERLAY, Engine
 from wgmap_chaos.lab.waiting import Deadline
 from wgmap_chaos.workloads import client_host
 from wgmap_chaos.workloads.lisp import LispClient
-from wgmap_chaos.workloads.tunnel import Tunnel
 from wgmap_cluster.admin import backup
 from wgmap_cluster.log.etcd.log import SNAPSHOT_BYTES, SNAPSHOT_DIVISOR
 from wgmap_cluster.log.raft.directory import SNAPSHOT_NAME
@@ -382,13 +382,13 @@ class Life:
                 udp.sendto(datagram, endpoint)
 
             key = LOOKING_HOST.control_key
-            yield LookingHost(udp, Tunnel(key, LOOKING_HOST.control_address, server, send))
+            yield LookingHost(udp, RawTunnel(key, LOOKING_HOST.control_address, server, send))
 
 
 class LookingHost:
     """A host with a real control tunnel to one server, which looks up another of its tenant."""
 
-    def __init__(self, udp: socket.socket, tunnel: Tunnel) -> None:
+    def __init__(self, udp: socket.socket, tunnel: RawTunnel) -> None:
         self._udp = udp
         self._tunnel = tunnel
         self._lisp = LispClient(LOOKING_HOST.control_address, itertools.count(NOTIFIES), 1)

@@ -6,6 +6,7 @@ import ipaddress
 import socket
 
 import pytest
+from wgmap_chaos.workloads.raw_client import RawTunnel
 
 from support.netns import netbed
 from wgmap.addresses import Endpoint, control_address
@@ -14,7 +15,6 @@ from wgmap.wg.interface import Backend, InterfaceConfig, PeerConfig
 from wgmap.wg.keys import PrivateKey
 from wgmap_chaos.crowd.identity import ServerEndpoint
 from wgmap_chaos.lab.namespace import socket_in
-from wgmap_chaos.workloads.tunnel import Tunnel
 from wgmap_cluster.config import CONTROL_PORT
 from wgmap_cluster.interfaces.setup import TunnelSpec, ensure_interface
 
@@ -48,7 +48,7 @@ async def test_a_simulated_client_exchanges_messages_with_a_real_wireguard_devic
                 near.sendto(data, target)
 
             place = ServerEndpoint("ms1", ("192.0.2.1", spec.port), server_key.public, OWN)
-            tunnel = Tunnel(key, address, place, send)
+            tunnel = RawTunnel(key, address, place, send)
             assert await answered(tunnel, near, far, b"first") == b"an answer"
             # The same again after the server's device has lost its sessions, as in a reboot.
             gone = PeerConfig(key.public, remove=True)
@@ -65,7 +65,7 @@ async def test_a_simulated_client_exchanges_messages_with_a_real_wireguard_devic
 
 
 async def answered(
-    tunnel: Tunnel, near: socket.socket, far: socket.socket, request: bytes
+    tunnel: RawTunnel, near: socket.socket, far: socket.socket, request: bytes
 ) -> bytes | None:
     """Repeat a request until it has arrived, answer it, and return the received answer."""
     loop = asyncio.get_running_loop()
@@ -86,7 +86,7 @@ async def answered(
         return await hear(tunnel, near)
 
 
-async def hear(tunnel: Tunnel, near: socket.socket) -> bytes:
+async def hear(tunnel: RawTunnel, near: socket.socket) -> bytes:
     """Pass datagrams to the tunnel until one holds a message, and return that message."""
     loop = asyncio.get_running_loop()
     while True:

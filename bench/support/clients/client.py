@@ -12,6 +12,8 @@ from contextlib import suppress
 from enum import Enum, auto
 from typing import NamedTuple, TypeAlias
 
+from wgmap_chaos.workloads.tunnel import Tunnel
+
 from wgmap.addresses import host_prefix
 from wgmap.clock import now
 from wgmap.lisp import codec
@@ -38,7 +40,6 @@ from wgmap_agent.core.nonces import Purpose, purpose_of
 from wgmap_chaos.crowd.identity import ServerEndpoint
 from wgmap_chaos.crowd.members import PORT, Member
 from wgmap_chaos.workloads.lisp import NONCE, TTL_MINUTES, Probe, as_authentication, message_type
-from wgmap_chaos.workloads.tunnel import Tunnel
 
 RETRY_S = 1.0
 WEIGHT = 100

@@ -190,7 +190,7 @@ def _pushes(history: History, stage: Stage, scope: _Scope) -> Iterator[Expectati
         if not is_due or register.result != register.value or register.who in revoked:
             continue
         for client, subscribed_at in subscribers[register.key].items():
-            if subscribed_at < register.begun and client != register.who:
+            if subscribed_at < register.begun and client != register.who and client not in revoked:
                 heard = notified[client, register.key]
                 times = (at for at, number in heard if number >= (register.value or 0))
                 subject = f"{client} of {register.key}"
@@ -201,7 +201,7 @@ def _subscribers(history: History, stage: Stage, since: float) -> dict[str, dict
     """Return for each EID the clients that have looked it up since a given time, and when.
 
     Lookups at a server that the current faults may restart or cut off are omitted. A subscription
-    ends with its responder, and simulated clients, unlike agents, do not renew it.
+    ends with its responder, and an idle host may take minutes to notice that.
     """
     effects = (each for each in history.effects_of(stage.round) if each.roles or each.down)
     touched = {host for effect in effects for host in effect.minority or effect.targets}

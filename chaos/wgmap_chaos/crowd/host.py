@@ -5,7 +5,7 @@ After each input it dispatches their events, runs their due timers, and passes t
 ``Interface``. ``tests/sim/test_simulated_host.py`` compares it with whole agents.
 """
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from ipaddress import IPv4Address, IPv6Address
 from typing import Protocol, TypeAlias
@@ -136,6 +136,23 @@ class Host:
             if (address := server.info.control_address) in live
             and server.incarnation == incarnations.get(address)
         ]
+        return self._core.subscriptions.are_complete(current, max(1, len(live)))
+
+    @property
+    def incarnations(self) -> dict[str, bytes]:
+        """The run of each server's responder that the host has last heard of, by server name."""
+        name_of = self._environment.name_of
+        return {name_of(server.info): server.incarnation for server in self._core.servers.all}
+
+    def is_subscribed_at(self, live: Mapping[str, bytes]) -> bool:
+        """Return whether the list of servers and each active peer have all their subscriptions.
+
+        That is two each, unless fewer servers live. ``live`` has the servers at which they count,
+        as in ``incarnations``. A subscription at an earlier run of a responder does not count.
+        """
+        name_of = self._environment.name_of
+        servers = self._core.servers.all
+        current = [each for each in servers if each.incarnation == live.get(name_of(each.info))]
         return self._core.subscriptions.are_complete(current, max(1, len(live)))
 
     def preferred_server(self, now: float) -> str:

@@ -58,6 +58,11 @@ def records(path: Path) -> Iterator[Record]:
         raise ConfigError(f"{path}: {error.strerror}") from error
 
 
+def decode(line: bytes) -> Record:
+    """Return the record in one line of a history; raises pydantic's ValidationError."""
+    return _READER.validate_json(line)
+
+
 def _record(path: Path, number: int, line: str) -> Record:
     try:
         return _READER.validate_json(line)

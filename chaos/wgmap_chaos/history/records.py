@@ -229,9 +229,10 @@ class Load(_Record):
 class Subscribed(_Record):
     """A sample of how many simulated hosts would learn of a move of their contacts.
 
-    A host counts if a server has acknowledged its registration, and each of its subscriptions is
-    held by a server that is live: one that answers now, and has not restarted since it accepted
-    the subscription. So the hosts of a dead server do not count, even before they notice.
+    A host counts if it is registered, and its subscriptions are at two live servers, or at the only
+    one. A server is live if it answers with authority, and has not restarted since it accepted the
+    subscription. So the hosts of a dead server do not count, even before they notice. A host that
+    counts is judged again only when the live servers change (``workloads.census``).
     """
 
     kind: Literal["subscribed"] = "subscribed"

@@ -2,31 +2,27 @@
 
 import asyncio
 import itertools
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from ipaddress import ip_network
 from typing import Any, TypeAlias
 
 from wgmap.clock import now
-from wgmap.identifiers import TenantId
 from wgmap_chaos.history.file import Recorder
-from wgmap_chaos.history.records import CONVERGENCE, Attempt, Call, Final, Op, Record, Resets
+from wgmap_chaos.history.records import CONVERGENCE, Attempt, Final, Record, Resets
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.ping import first_reply_ms
 from wgmap_chaos.lab.topology import DEFAULT_TENANT, SIGNED_TENANT
 from wgmap_chaos.lab.waiting import Deadline, until
-from wgmap_chaos.workloads.client import Identity, SimulatedClient
+from wgmap_chaos.workloads.fleet_process import FleetProcess
 from wgmap_chaos.workloads.renewals import proof_problem
 
 POLL_S = 1.0
 PING_TIMEOUT_S = 3.0
-MAX_CONCURRENT = 20
 FindProblem: TypeAlias = Callable[[], Awaitable[str]]  # It returns "" if there is none.
 
 
-async def converge(
-    lab: Lab, recorder: Recorder, askers: Sequence[SimulatedClient], deadline: Deadline
-) -> None:
+async def converge(lab: Lab, recorder: Recorder, fleet: FleetProcess, deadline: Deadline) -> None:
     """Wait until the lab is healthy after faults, or until the deadline; record each check."""
     begun = now()
 
@@ -39,7 +35,7 @@ async def converge(
         recorder.add(attempt)
 
     await wait("all servers are authoritative", partial(_server_problem, lab))
-    await asyncio.gather(*itertools.starmap(wait, _conditions_of_hosts(lab, askers)))
+    await asyncio.gather(*itertools.starmap(wait, _conditions_of_hosts(lab, fleet)))
     # This comes last: while mappings still change, a tunnel that looks up may yet be reset.
     await asyncio.gather(
         *(
@@ -49,11 +45,9 @@ async def converge(
     )
 
 
-def _conditions_of_hosts(
-    lab: Lab, askers: Sequence[SimulatedClient]
-) -> Iterator[tuple[str, FindProblem]]:
+def _conditions_of_hosts(lab: Lab, fleet: FleetProcess) -> Iterator[tuple[str, FindProblem]]:
     for name in lab.server_names:
-        yield f"{name} answers lookups", partial(_responder_problem, name, askers)
+        yield f"{name} answers lookups", partial(fleet.responder_problem, name)
     for name in lab.agent_names:
         yield f"{name} is known where it is", partial(lab.mapping_problem, name)
     if lab.agents_of(SIGNED_TENANT):
@@ -71,16 +65,6 @@ async def _server_problem(lab: Lab) -> str:
         if others := [each["name"] for each in status["servers"] if not each["authoritative"]]:
             return f"{name} says that these are not: {', '.join(others)}"
     return ""
-
-
-async def _responder_problem(server: str, askers: Sequence[SimulatedClient]) -> str:
-    """Query one responder directly, and describe its failure; return "" if it works.
-
-    The workload's lookups fail over to other servers, and so would hide a dead responder.
-    """
-    calls = await asyncio.gather(*(each.ask(each.identity, Op.LOOKUP, server) for each in askers))
-    unanswered = ", ".join(call.who for call in calls if not call.authoritative)
-    return f"no authoritative answer for {unanswered}" if unanswered else ""
 
 
 async def _ping_problem(lab: Lab, source: str, target: str) -> str:
@@ -117,19 +101,16 @@ def _resets_alone(lab: Lab, peers: Sequence[Any]) -> dict[str, int]:
 
 
 async def record_final_state(
-    lab: Lab,
-    askers: Mapping[TenantId, SimulatedClient],
-    targets: Sequence[Identity],
-    record: Callable[[Record], None],
+    lab: Lab, fleet: FleetProcess, record: Callable[[Record], None]
 ) -> None:
     """Record each server's state at the end of a run, and its answers for the clients' EIDs.
 
-    ``askers`` has a client of each tenant. Raises StuckError if a server does not answer.
+    Raises StuckError if a server does not answer.
     """
     answers = {}
     peers: dict[str, Any] = {}
     for name in lab.server_names:
-        answers[name] = await _registration_numbers(name, askers, targets, record)
+        answers[name] = await fleet.registration_numbers(name)
         peers[name] = await until(partial(lab.get, name, "/v1/peers"), f"{name} lists its peers")
     # Take the digests together and last, because a lookup can itself add a log entry.
     views = await until(partial(_digests_at_one_index, lab), "all servers reach the same index")
@@ -148,26 +129,3 @@ async def record_final_state(
 async def _digests_at_one_index(lab: Lab) -> list[Any] | None:
     views = await asyncio.gather(*(lab.get(name, "/v1/digest") for name in lab.server_names))
     return views if all(views) and len({view["applied_index"] for view in views}) == 1 else None
-
-
-async def _registration_numbers(
-    server: str,
-    askers: Mapping[TenantId, SimulatedClient],
-    targets: Sequence[Identity],
-    record: Callable[[Record], None],
-) -> dict[str, int]:
-    """Return the sequence number of each EID's registration, as one server reports it.
-
-    Each lookup is repeated until its answer is authoritative.
-    """
-    semaphore = asyncio.Semaphore(MAX_CONCURRENT)
-
-    async def ask(target: Identity) -> Call | None:
-        async with semaphore:
-            call = await askers[target.tenant].ask(target, Op.LOOKUP, only=server)
-        record(call)
-        return call if call.authoritative else None
-
-    event = f"{server} answers authoritatively"
-    calls = await asyncio.gather(*(until(partial(ask, target), event) for target in targets))
-    return {call.key: call.result or 0 for call in calls}

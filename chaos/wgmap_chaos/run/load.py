@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import asynccontextmanager
 from random import Random
 
 from wgmap_chaos.history import file
@@ -21,8 +21,8 @@ from wgmap_chaos.workloads import (
     traffic,
 )
 from wgmap_chaos.workloads.background import Pace, running
-from wgmap_chaos.workloads.client import SimulatedClient
-from wgmap_chaos.workloads.fleet import Fleet, Rates, identity
+from wgmap_chaos.workloads.fleet import Plan
+from wgmap_chaos.workloads.fleet_process import FleetProcess
 from wgmap_chaos.workloads.hostile import HostilePeers
 from wgmap_chaos.workloads.hostile_tenant.workload import HostileTenant
 from wgmap_chaos.workloads.operators import Operators
@@ -34,19 +34,20 @@ from wgmap_chaos.workloads.replication import Writes, sample_digests
 class Load:
     """The workloads of one run."""
 
+    _fleet: FleetProcess  # while the load is applied
+
     def __init__(self, scenario: Scenario, lab: Lab, recorder: file.Recorder) -> None:
         """Create the host of the simulated clients; raises LabError."""
         load = scenario.load
         self._rates = load
         self._seed = scenario.run.seed
+        self._responders = scenario.run.responders
         self._lab = lab
         self._recorder = recorder
         self._record = recorder.add
-        self._netns = client_host.create(lab.plan)
+        self._netns = client_host.create_for_crowd(lab)
         self._servers = client_host.servers(lab.file)
         self._pace = Pace()
-        rates = Rates(load.registers, load.lookups, load.refreshes, load.askers)
-        self._fleet = Fleet(rates, self._pace, self._rng("fleet"), self._record)
         self._hostile = HostilePeers(
             lab, self._netns, self._pace, self._seed, self._record, load.churn_prefixes
         )
@@ -57,28 +58,25 @@ class Load:
         self._policies = Policies(lab, load.access, self._rng("policies"), recorder)
         self._renewals = Renewals(lab, self._rng("renewals"), self._record)
         self._probes: probes.Probes | None = None
-        self._tenants = [0]
         self._access_changes: list[asyncio.Task[None]] = []
 
     @asynccontextmanager
     async def applied(self) -> AsyncIterator[None]:
         """Run the workloads during the block, and record the servers' final state after it."""
-        async with AsyncExitStack() as clients:
-            clients.callback(self._close_clients)
-            await self._enrol()
+        plan = await self._enrol()
+        async with FleetProcess.started(plan, self._servers, self._record) as self._fleet:
             async with self._traffic(), self._probing(), self._calls(), self._observations():
                 await until_true(self._hostile.is_under_way, "the first hostile peer attacks")
                 yield
-            targets = [client.identity for client in self._clients]
-            if self._probes is not None:
-                targets += probes.identities()
-            askers = {each.identity.tenant: each for each in self._clients[: len(self._tenants)]}
-            await convergence.record_final_state(self._lab, askers, targets, self._record)
+            await convergence.record_final_state(self._lab, self._fleet, self._record)
 
     async def converge(self, deadline: Deadline) -> None:
         """Wait until the lab is healthy after faults, and record the result of each check."""
-        askers = self._fleet.clients[: self._rates.askers]
-        await convergence.converge(self._lab, self._recorder, askers, deadline)
+        await convergence.converge(self._lab, self._recorder, self._fleet, deadline)
+
+    async def flush(self) -> None:
+        """Wait until the history has all that the simulated clients have recorded so far."""
+        await self._fleet.flush()
 
     async def finish_access_changes(self) -> None:
         """Stop the policy changes, hostile peers and certificate renewals, and wait for them."""
@@ -91,8 +89,7 @@ class Load:
     def update_server_keys(self) -> None:
         """Tell the simulated clients the keys of servers that were replaced."""
         self._servers = client_host.servers(self._lab.file)
-        for client in self._clients:
-            client.set_servers(self._servers)
+        self._fleet.set_servers(self._servers)
         self._tenant.set_servers(self._servers)
         self._hostile.set_servers(self._servers)
         if self._probes is not None:
@@ -101,24 +98,25 @@ class Load:
     def _rng(self, purpose: str) -> Random:
         return Random(f"{purpose} {self._seed}")  # noqa: S311  # must be reproducible
 
-    @property
-    def _clients(self) -> list[SimulatedClient]:
-        return [*self._fleet.clients, *self._fleet.retired]
-
-    def _new_client(self, number: int) -> SimulatedClient:
-        rng = self._rng(f"client {number}")
-        own = identity(number, self._tenants)
-        return SimulatedClient(own, self._netns, self._servers, rng, self._record)
-
-    def _close_clients(self) -> None:
-        for client in self._clients:
-            client.close()
-
-    async def _enrol(self) -> None:
-        self._tenants += await client_host.add_tenants(self._lab, self._rates.tenants)
-        for number in range(self._rates.clients):
-            self._fleet.add(self._new_client(number))
-        await self._import([client_host.enrolment(each.identity) for each in self._clients])
+    async def _enrol(self) -> Plan:
+        """Add the tenants and enrol the simulated clients; return the plan of their fleet."""
+        load = self._rates
+        plan = Plan(
+            netns=self._netns,
+            seed=self._seed,
+            responders=self._responders,
+            tenants=[0, *await client_host.add_tenants(self._lab, load.tenants)],
+            clients=load.clients,
+            askers=load.askers,
+            registers=load.registers,
+            lookups=load.lookups,
+            refreshes=load.refreshes,
+            moves_per_day=load.moves_per_day,
+            contacts_per_hour=load.contacts_per_hour,
+            has_probes=load.probes > 0,
+        )
+        await self._import(await asyncio.to_thread(plan.enrolments))
+        return plan
 
     async def _import(self, peers: list[dict[str, object]]) -> None:
         await asyncio.to_thread(client_host.enrol, self._lab.file.servers[0], peers)
@@ -141,9 +139,9 @@ class Load:
             return
         path = self._recorder.path.with_name("probes.jsonl")
         plan = probes.Plan(self._netns, str(path), self._rates.probes, self._seed)
-        self._probes, peers = await probes.Probes.start(plan)
+        self._probes = await probes.Probes.start(plan)
         try:
-            await self._import(peers)
+            await self._import([host.enrolment() for host in probes.identities()])
             self._probes.set_servers(self._servers)
             yield
         finally:
@@ -157,20 +155,22 @@ class Load:
         """Run the workloads that change state during the block; then await their open requests."""
         rates = self._rates
         rng = self._rng("operators")
-        operators = Operators(self._lab, self._fleet, self._new_client, rng, self._record)
+        operators = Operators(self._lab, self._fleet, rng, self._record)
         writes = Writes(self._lab, self._rng("writes"), self._record)
         async with self._tenant.attacking(self._servers), asyncio.TaskGroup() as tasks:
             tasks.create_task(writes.run(rates.writes))
             tasks.create_task(self._fleet.run())
-            tasks.create_task(operators.run(rates.operators))
+            operating = tasks.create_task(operators.run(rates.operators))
             self._access_changes = [
                 tasks.create_task(self._hostile.run(rates.hostile)),
                 tasks.create_task(self._policies.run()),
                 tasks.create_task(self._renewals.run(rates.renewals)),
             ]
             yield
-            for workload in (self._fleet, writes, operators):
-                workload.stop()
+            writes.stop()
+            operators.stop()
+            await operating  # Its last operation may still add a client to the fleet.
+            self._fleet.stop()
 
     @asynccontextmanager
     async def _observations(self) -> AsyncIterator[None]:

@@ -5,21 +5,22 @@ removes it too. The network emulator (``lab.netem``) delays packets to it, but n
 """
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from ipaddress import IPv6Address
+from typing import Any
 
-from wgmap.addresses import host_prefix
 from wgmap.cli.api_client import Client
 from wgmap.errors import UnavailableError
 from wgmap.wg.keys import PublicKey
-from wgmap_chaos.crowd.identity import ServerEndpoint
+from wgmap_chaos.crowd.identity import ServerEndpoint, tenant_name
+from wgmap_chaos.crowd.members import UNDERLAY
 from wgmap_chaos.lab import shell, topology
 from wgmap_chaos.lab.inventory import Inventory, ServerEntry
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.topology import UNDERLAY4, Topology
 from wgmap_chaos.lab.waiting import STUCK_S, Deadline
-from wgmap_chaos.workloads.client import Identity
 
 CONTROL_PORT = 51822
 ADDRESS = UNDERLAY4[10]  # between the addresses of the servers and those of the agents
@@ -42,6 +43,15 @@ def create(lab: Topology) -> str:
     return netns
 
 
+def create_for_crowd(lab: Lab) -> str:
+    """Like ``create``, but the namespace also has all addresses of a crowd. Raises LabError."""
+    netns = create(lab.plan)
+    _ip("-n", netns, "route", "add", "local", str(UNDERLAY), "dev", "lo")
+    for host in lab.file.servers:
+        _ip("-n", host.netns, "route", "add", str(UNDERLAY), "via", str(ADDRESS))
+    return netns
+
+
 def servers(lab: Inventory) -> list[ServerEndpoint]:
     """Return the endpoints and current keys of the map servers; raises LabError."""
     return [server_endpoint(server) for server in lab.servers]
@@ -52,6 +62,19 @@ def server_endpoint(server: ServerEntry) -> ServerEndpoint:
     argv = ["wg", "show", server.control_interface, "public-key"]
     key = PublicKey.parse(shell.run(shell.inside(server.netns, argv)))
     return ServerEndpoint(server.name, (str(server.underlay), CONTROL_PORT), key, server.control)
+
+
+def to_json(endpoints: Iterable[ServerEndpoint]) -> list[Any]:
+    """Return map servers in the form in which a worker process gets them."""
+    return [[each.name, *each.endpoint, str(each.key), str(each.control)] for each in endpoints]
+
+
+def from_json(entries: Iterable[Any]) -> list[ServerEndpoint]:
+    """Return the map servers that ``to_json`` has described."""
+    return [
+        ServerEndpoint(name, (host, port), PublicKey.parse(key), IPv6Address(control))
+        for name, host, port, key, control in entries
+    ]
 
 
 def enrol(server: ServerEntry, peers: Sequence[Mapping[str, object]]) -> None:
@@ -76,26 +99,11 @@ async def add_tenants(lab: Lab, count: int) -> list[int]:
 
     async def work() -> None:
         for number in queue:
-            body: dict[str, object] = {"name": _tenant_name(number), "instance_id": number}
+            body: dict[str, object] = {"name": tenant_name(number), "instance_id": number}
             await lab.change("POST", "/v1/tenants", body)
 
     await asyncio.gather(*(work() for _ in range(CONCURRENT_TENANTS)))
     return numbers
-
-
-def _tenant_name(instance_id: int) -> str:
-    return f"tenant{instance_id}" if instance_id else "default"
-
-
-def enrolment(identity: Identity) -> dict[str, object]:
-    """Return the admin API's request body for enrolling a simulated client."""
-    return {
-        "name": identity.name,
-        "prefixes": [str(host_prefix(identity.eid))],
-        "control_key": str(identity.key.public),
-        "tenant": _tenant_name(identity.tenant),
-        "allowed_endpoints": [str(UNDERLAY4)],
-    }
 
 
 def _ip(*argv: str) -> None:

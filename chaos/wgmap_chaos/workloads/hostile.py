@@ -32,10 +32,9 @@ from wgmap_chaos.lab.topology import DEFAULT_TENANT
 from wgmap_chaos.workloads import client_host
 from wgmap_chaos.workloads.attacks import MAX_PREFIXES, Attacker, Datagram, Knowledge
 from wgmap_chaos.workloads.background import Pace
-from wgmap_chaos.workloads.client import Identity, SimulatedClient
 from wgmap_chaos.workloads.lisp import NONCE, Probe, message_type
 from wgmap_chaos.workloads.operators import insist, operate
-from wgmap_chaos.workloads.tunnel import Tunnel
+from wgmap_chaos.workloads.raw_client import RawClient, RawIdentity, RawTunnel
 
 # Between the addresses of the agents and those of the simulated clients. They are used in turn.
 SUBNETS4: Sequence[IPNetwork] = list(ip_network("10.66.64.0/18").subnets(new_prefix=24))
@@ -51,19 +50,20 @@ NONE = "(none)"  # an empty field of ``wg show dump``
 LAST_HANDSHAKE = 4  # a column of that output
 
 
-class HostileClient(SimulatedClient):
-    """A simulated client that sends the datagrams of an ``Attacker``."""
+class HostileClient(RawClient):
+    """A raw client that sends the datagrams of an ``Attacker``."""
 
     def __init__(
         self,
-        identity: Identity,
+        identity: RawIdentity,
         netns: str,
         servers: Iterable[ServerEndpoint],
         rng: Random,
         attacker: Attacker,
     ) -> None:
         """Open its socket in a namespace; nothing is sent yet."""
-        super().__init__(identity, netns, servers, rng, lambda _: None)
+        super().__init__(identity, netns, servers)
+        self._rng = rng
         self.attacker = attacker
         self.sent = 0  # datagrams
         self.accepted: set[bytes] = set()  # nonces of registrations that a server acknowledged
@@ -83,13 +83,13 @@ class HostileClient(SimulatedClient):
             self.sent += copies
             await asyncio.sleep(1 / rate)
 
-    def _on_datagram(self, tunnel: Tunnel, data: bytes) -> None:
+    def _on_datagram(self, tunnel: RawTunnel, data: bytes) -> None:
         if proof := self._probe.read(data):
             self.attacker.proofs.append(proof)
         else:
             super()._on_datagram(tunnel, data)
 
-    def _on_message(self, tunnel: Tunnel, data: bytes) -> None:  # noqa: ARG002  # it answers nothing
+    def _on_message(self, data: bytes) -> None:
         if message_type(data) != TYPE_MAP_NOTIFY:
             return
         message = decode(data)
@@ -168,7 +168,7 @@ class HostilePeers:
 
     def _new_client(self, number: int, rng: Random) -> HostileClient:
         subnets = SUBNETS4[number % len(SUBNETS4)], SUBNETS6[number % len(SUBNETS6)]
-        identity = Identity(f"x{number}", subnets[0][0], client_host.ADDRESS)
+        identity = RawIdentity(f"x{number}", subnets[0][0], client_host.ADDRESS)
         agents = [self._lab.agent(name) for name in self._lab.agents_of(DEFAULT_TENANT)]
         knowledge = Knowledge(
             name=identity.name,
@@ -197,7 +197,7 @@ class HostilePeers:
         }
         await self._change(rng, Op.ENROL, name, "/v1/peers", enrolment)
         if not self._is_under_way:
-            await self._get_first_session(client, rate, rng)
+            await self._get_first_session(client, rate)
             self._is_under_way = True
         end = now() + life_s
         while now() < end and not self._stopped.is_set():
@@ -206,7 +206,7 @@ class HostilePeers:
             until_stopped = itertools.takewhile(lambda _: not self._stopped.is_set(), attack)
             await client.send(until_stopped, rate * self._pace.share)
         await client.send(attacker.introduce(), rate)
-        await self._connect(client, rng)
+        await self._connect(client)
         await client.send(attacker.hide(), rate)
         await self._change(rng, Op.REVOKE, name, f"/v1/peers/{name}/revoke", {})
         await asyncio.gather(
@@ -234,18 +234,18 @@ class HostilePeers:
         )
         self._record(peer)
 
-    async def _get_first_session(self, client: HostileClient, rate: float, rng: Random) -> None:
+    async def _get_first_session(self, client: HostileClient, rate: float) -> None:
         """Behave like an honest peer until an agent has a WireGuard session with it.
 
         Attacks can prevent that: they use up the peer's nonces and quotas, and change its key.
         """
         for _ in range(CONNECT_ROUNDS):
             await client.send(client.attacker.introduce(keeps_key=True), rate)
-            await self._connect(client, rng)
+            await self._connect(client)
             if self._connected:
                 return
 
-    async def _connect(self, client: HostileClient, rng: Random) -> None:
+    async def _connect(self, client: HostileClient) -> None:
         """Complete a WireGuard handshake between the hostile peer and each agent.
 
         An agent without a session would keep asking the servers about the peer.
@@ -253,7 +253,7 @@ class HostilePeers:
         attacker = client.attacker
         identity = replace(client.identity, key=attacker.secrets[attacker.key])
         devices = self._devices.values()
-        with closing(SimulatedClient(identity, self._netns, devices, rng, lambda _: None)) as data:
+        with closing(RawClient(identity, self._netns, devices)) as data:
             for _ in range(CONNECT_TRIES):
                 # WireGuard drops this packet because of its source address, but it confirms the
                 # session.

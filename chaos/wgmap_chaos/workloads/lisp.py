@@ -1,7 +1,7 @@
 """The LISP side of a test client, without I/O: it builds requests and interprets replies.
 
-Two transports carry it. ``client.SimulatedClient`` runs WireGuard in Python, and the tests'
-``Voice`` uses a socket on a real agent's control interface.
+The tests' ``Voice`` sends them from a real agent's control interface, and others through a
+``RawTunnel``.
 """
 
 import secrets

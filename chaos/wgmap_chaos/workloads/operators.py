@@ -11,15 +11,12 @@ from wgmap.clock import now
 from wgmap.errors import UnavailableError, WgmapError
 from wgmap_chaos.history.records import Call, Op, Outcome
 from wgmap_chaos.lab.lab import Lab
-from wgmap_chaos.workloads import client_host
-from wgmap_chaos.workloads.client import SimulatedClient
-from wgmap_chaos.workloads.fleet import Fleet
+from wgmap_chaos.workloads.fleet_process import FleetProcess
 
 MAX_ATTEMPTS = 8
 ATTEMPT_TIMEOUT_S = 20.0  # A frozen server must not hold a workload up until the heal.
 RETRY_S = 0.5
 BACKUP_TIMEOUT_S = 60.0
-MIN_SILENT = 4  # clients that never ask; with fewer, none is revoked
 # The admin API answers 503 for both uncertain and failed proposals. Only the text tells them apart.
 NOT_APPLIED = "not done: no quorum"
 
@@ -28,20 +25,13 @@ class Operators:
     """Performs enrolments, revocations and backups one after another, at random times."""
 
     def __init__(
-        self,
-        lab: Lab,
-        fleet: Fleet,
-        new_client: Callable[[int], SimulatedClient],
-        rng: Random,
-        record: Callable[[Call], None],
+        self, lab: Lab, fleet: FleetProcess, rng: Random, record: Callable[[Call], None]
     ) -> None:
-        """Prepare the operators' workload; ``new_client(n)`` creates the n-th client to enrol."""
         self._lab = lab
         self._fleet = fleet
-        self._new_client = new_client
         self._rng = rng
         self._record = record
-        self._next_number = len(fleet.clients)
+        self._next_number = fleet.plan.clients
         self._stopped = asyncio.Event()
 
     async def run(self, rate: float) -> None:
@@ -57,25 +47,19 @@ class Operators:
         self._stopped.set()
 
     async def _enrol(self) -> None:
-        peer = self._new_client(self._next_number)
+        number = self._next_number
         self._next_number += 1
-        body = client_host.enrolment(peer.identity)
+        peer = self._fleet.plan.client(number)
         outcome = await self._perform(
-            Op.ENROL, peer.identity.name, lambda client: client.change("POST", "/v1/peers", body)
+            Op.ENROL, peer.name, lambda api: api.change("POST", "/v1/peers", peer.enrolment())
         )
         if outcome is Outcome.OK:
-            self._fleet.add(peer)
-        else:
-            peer.close()
+            self._fleet.add(number)
 
     async def _revoke(self) -> None:
-        candidates = self._fleet.silent
-        if len(candidates) < MIN_SILENT:
-            return
-        peer = self._rng.choice(candidates)
-        path = f"/v1/peers/{peer.identity.name}/revoke"
-        self._fleet.retire(peer)
-        await self._perform(Op.REVOKE, peer.identity.name, lambda api: api.change("POST", path))
+        if name := await self._fleet.retire():
+            path = f"/v1/peers/{name}/revoke"
+            await self._perform(Op.REVOKE, name, lambda api: api.change("POST", path))
 
     async def _back_up(self) -> None:
         def download(client: Client) -> int:

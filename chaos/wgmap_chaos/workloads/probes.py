@@ -2,10 +2,10 @@
 
 The main workload is a poor measure, as its calls come at random and its process is busy. Probes
 start each kind of call at fixed intervals, never wait for an earlier call, and record their own
-lateness (``Late``). Two clients look up peers that registered once, and many others register in
-turn, so that no notifications arise.
+lateness (``Late``). They are hosts of a crowd, and fail over as agents do. Two look up peers that
+registered once, and many others register in turn, so that no subscriber hears of a change.
 
-The worker prints the peers to enrol, and receives the map servers whenever they change.
+The worker receives the map servers once its hosts are enrolled, and whenever they change.
 """
 
 import asyncio
@@ -13,28 +13,26 @@ import itertools
 import json
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
-from ipaddress import IPv4Address, IPv6Address
+from ipaddress import IPv4Address
 from pathlib import Path
 from random import Random
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from wgmap.clock import now
-from wgmap.wg.keys import PublicKey
-from wgmap_chaos.crowd.identity import ServerEndpoint
+from wgmap_chaos.crowd.host import Host
+from wgmap_chaos.crowd.identity import Identity, ServerEndpoint
+from wgmap_chaos.crowd.members import PORT, Member
 from wgmap_chaos.history.file import Recorder
 from wgmap_chaos.history.records import Call, Late, Op, Record
-from wgmap_chaos.lab.errors import LabError
-from wgmap_chaos.workloads import client_host, worker
-from wgmap_chaos.workloads.client import Identity, SimulatedClient
-from wgmap_chaos.workloads.fleet import FIRST_UNDERLAY
+from wgmap_chaos.lab.waiting import until_true
+from wgmap_chaos.workloads import client_host, recorded_crowd, worker
+from wgmap_chaos.workloads.recorded_crowd import RecordedCrowd
 
 ASKERS = 2  # clients that send lookups
 ASKED = 8  # clients that are looked up
 REGISTRARS = 40  # clients that register in turn
 FIRST_EID = IPv4Address("10.66.192.0")  # below those of the other simulated clients
-HEDGE_S = 0.05  # about as early as an agent hedges
 LATE_S = 0.02  # smaller delays are not recorded
-WARM_TRIES = 20
 
 
 class Plan(NamedTuple):
@@ -54,19 +52,14 @@ class Probes:
         self._worker = running
 
     @classmethod
-    async def start(cls, plan: Plan) -> tuple["Probes", list[dict[str, object]]]:
-        """Start the worker, and return its handle and the clients to enrol. Raises LabError."""
-        running, peers = await worker.Worker.start(__name__, plan)
-        return cls(running), peers
+    async def start(cls, plan: Plan) -> "Probes":
+        """Start the worker, and return its handle. Raises LabError."""
+        running, _ = await worker.Worker.start(__name__, plan)
+        return cls(running)
 
     def set_servers(self, servers: Iterable[ServerEndpoint]) -> None:
         """Send the worker the map servers; the first call starts the probing."""
-        self._worker.send(
-            [
-                [server.name, *server.endpoint, str(server.key), str(server.control)]
-                for server in servers
-            ]
-        )
+        self._worker.send(client_host.to_json(servers))
 
     async def end(self) -> None:
         """Stop the probe clients' process, which finishes writing its records. Raises LabError."""
@@ -77,12 +70,12 @@ class Probes:
 
 
 def identities() -> list[Identity]:
-    """Return new identities for the clients that measure outages.
+    """Return the identities of the clients that measure outages.
 
     First come those that send lookups, then those that are looked up, then those that register.
     """
     return [
-        Identity(f"p{number}", FIRST_EID + number, FIRST_UNDERLAY + number % 200)
+        recorded_crowd.identity(f"p{number}", Member(number), FIRST_EID + number)
         for number in range(ASKERS + ASKED + REGISTRARS)
     ]
 
@@ -92,7 +85,7 @@ class Metronome:
 
     def __init__(self, record: Callable[[Record], None]) -> None:
         self._record = record
-        self._pending: set[asyncio.Task[None]] = set()
+        self._pending: set[asyncio.Future[Call]] = set()
         self.stopped = asyncio.Event()
 
     async def run(
@@ -107,69 +100,43 @@ class Metronome:
                 break
             if (late := now() - due) > LATE_S:
                 self._record(Late(who=f"probe of {op}", at=due, by_s=late))
-            task = asyncio.create_task(self._work(call))
+            task = asyncio.ensure_future(call())
             self._pending.add(task)
             task.add_done_callback(self._pending.discard)
         await asyncio.gather(*self._pending)
-
-    async def _work(self, call: Callable[[], Awaitable[Call]]) -> None:
-        self._record(await call())
 
 
 async def work(plan: Plan, record: Callable[[Record], None]) -> None:
     """Run the probes until the worker's input is closed."""
     lines = await worker.read_updates()
-    peers = identities()
-    worker.answer([client_host.enrolment(peer) for peer in peers])
+    worker.answer("ready")
     if not (line := await lines.readline()):
         return  # the run was aborted before it began
-    servers = _servers(line)
     rng = Random(plan.seed)  # noqa: S311  # must be reproducible
-    clients = [SimulatedClient(peer, plan.netns, servers, rng, record, HEDGE_S) for peer in peers]
-    askers = clients[:ASKERS]
-    targets = clients[ASKERS : ASKERS + ASKED]
-    await _register_targets(targets, record)
+    servers = client_host.from_json(json.loads(line))
+    calls = RecordedCrowd(plan.netns, PORT + 1, servers, rng, record)  # The fleet has PORT.
+    hosts = [calls.crowd.add(identity) for identity in identities()]
+    await asyncio.gather(*map(calls.start, hosts))
+    await until_true(lambda: all(host.is_settled for host in hosts), "the probes have started")
+    askers = hosts[:ASKERS]
+    asked = itertools.cycle(host.identity for host in hosts[ASKERS : ASKERS + ASKED])
+    registrars = itertools.cycle(hosts[ASKERS + ASKED :])
     metronome = Metronome(record)
-    asked = itertools.cycle([peer.identity for peer in targets])
-    registrars = itertools.cycle(clients[ASKERS + ASKED :])
     async with asyncio.TaskGroup() as tasks:
         for op in (Op.LOOKUP, Op.REFRESH):
-            tasks.create_task(metronome.run(op, plan.rate, _lookups(askers, asked, op)))
-        registers = (peer.register for peer in registrars)
+            tasks.create_task(metronome.run(op, plan.rate, _lookups(calls, askers, asked, op)))
+        registers = (partial(calls.register, host) for host in registrars)
         tasks.create_task(metronome.run(Op.REGISTER, plan.rate, registers))
         while line := await lines.readline():
-            for client in clients:
-                client.set_servers(_servers(line))
+            calls.crowd.set_servers(client_host.from_json(json.loads(line)))
         metronome.stopped.set()
 
 
 def _lookups(
-    askers: Sequence[SimulatedClient], targets: Iterable[Identity], op: Op
+    calls: RecordedCrowd, askers: Sequence[Host], targets: Iterable[Identity], op: Op
 ) -> Iterable[Callable[[], Awaitable[Call]]]:
     for asker, target in zip(itertools.cycle(askers), targets, strict=False):
-        yield partial(asker.ask, target, op)
-
-
-async def _register_targets(
-    targets: Sequence[SimulatedClient], record: Callable[[Record], None]
-) -> None:
-    """Register the peers that will be looked up; raises LabError."""
-    for client in targets:
-        for _ in range(WARM_TRIES):
-            call = await client.register()
-            record(call)
-            if call.result:
-                break
-        else:
-            raise LabError(f"{client.identity.name} cannot register")
-
-
-def _servers(line: bytes) -> list[ServerEndpoint]:
-    entries: list[Any] = json.loads(line)
-    return [
-        ServerEndpoint(name, (host, port), PublicKey.parse(key), IPv6Address(control))
-        for name, host, port, key, control in entries
-    ]
+        yield partial(calls.ask, asker, target, op)
 
 
 def main() -> None:

@@ -1,7 +1,7 @@
 """Workloads that keep a schedule run as separate processes.
 
 The protocol is JSON lines. A worker reads its plan, prints one line when it is ready, may read
-further updates, and exits when its input is closed.
+and print further lines, and exits when its input is closed.
 """
 
 import asyncio
@@ -12,6 +12,8 @@ from typing import Any
 
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.waiting import STUCK_S
+
+MAX_LINE_BYTES = 1 << 24  # of a worker's output; one line may list all hosts of a fleet
 
 
 class Worker:
@@ -33,6 +35,7 @@ class Worker:
             module,
             stdin=pipe,
             stdout=pipe,
+            limit=MAX_LINE_BYTES,
             start_new_session=True,  # Ctrl-C must reach only the parent, which then ends it.
         )
         worker = cls(module, process)
@@ -49,6 +52,11 @@ class Worker:
         """Send the worker one JSON value."""
         assert self._process.stdin is not None, "a pipe"
         self._process.stdin.write(json.dumps(value).encode() + b"\n")
+
+    async def read_line(self) -> bytes:
+        """Return the worker's next line of output, or b"" once it has exited."""
+        assert self._process.stdout is not None, "a pipe"
+        return await self._process.stdout.readline()
 
     async def end(self) -> None:
         """Close the worker's stdin, and wait until it has exited. Raises LabError."""

@@ -8,8 +8,8 @@ from wgmap.addresses import IPNetwork, host_prefix
 from wgmap.identifiers import TenantId
 from wgmap.wg.keys import PrivateKey
 from wgmap_chaos.workloads import client_host
-from wgmap_chaos.workloads.client import Identity
 from wgmap_chaos.workloads.policies import rule
+from wgmap_chaos.workloads.raw_client import RawIdentity
 from wgmap_cluster.policy.file import TENANT_LIMITS
 from wgmap_cluster.state.peer_spec import MAX_TAGS
 from wgmap_cluster.state.prefixes import MAX_PREFIXES
@@ -47,17 +47,17 @@ def largest_peer(name: str, block: int) -> Json:
     return {"name": name, "control_key": new_key(), "prefixes": addresses(block), "tags": TAGS}
 
 
-def routers(tenant: int) -> list[Identity]:
+def routers(tenant: int) -> list[RawIdentity]:
     """Return new identities for the hostile tenant's simulated routers, which send attacks."""
     return [
-        Identity(
+        RawIdentity(
             f"t-router{number}", BLOCKS[number][0], client_host.ADDRESS, tenant=TenantId(tenant)
         )
         for number in range(ROUTERS)
     ]
 
 
-def prefixes_of(router: Identity) -> list[IPNetwork]:
+def prefixes_of(router: RawIdentity) -> list[IPNetwork]:
     """Return the prefixes that a router may register."""
     return [host_prefix(router.eid + offset) for offset in range(MAX_PREFIXES)]
 
@@ -71,7 +71,7 @@ def largest_policy(first_port: int) -> Json:
     return {"text": "".join(rules)}
 
 
-def enrolments(hosts: Sequence[Identity]) -> Iterator[tuple[str, Json]]:
+def enrolments(hosts: Sequence[RawIdentity]) -> Iterator[tuple[str, Json]]:
     """Yield the path and the body of each POST with which the tenant prepares its attacks."""
     gateway = {"address": "198.51.100.1", "gateway_key": new_key()}
     yield "/v1/groups", {"name": GROUP, "prefixes": [str(POOL)], **gateway}

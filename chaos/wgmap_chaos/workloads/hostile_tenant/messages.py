@@ -48,9 +48,9 @@ from wgmap_chaos.workloads.attacks import (
     MAX_LOCATORS,
     MAX_QUESTIONS,
 )
-from wgmap_chaos.workloads.client import Identity
 from wgmap_chaos.workloads.hostile_tenant import estate
 from wgmap_chaos.workloads.lisp import NONCE, TTL_MINUTES, Probe, message_type
+from wgmap_chaos.workloads.raw_client import RawIdentity
 
 FULL_BYTES = 1200  # nearly all of a packet in a control tunnel
 _SERIALS = itertools.count(1)
@@ -69,7 +69,7 @@ class Way(Enum):
 class Ends(NamedTuple):
     """The inputs for an attack message: the sending host, the server and the cluster's key."""
 
-    host: Identity
+    host: RawIdentity
     server: ServerEndpoint
     cluster_key: ClusterKey
 
@@ -92,13 +92,13 @@ def kind_of(data: bytes) -> int | bytes:
     return data[: extension.HEADER_BYTES] if is_extension else message_type(data)
 
 
-def plain_lookup(host: Identity) -> bytes:
+def plain_lookup(host: RawIdentity) -> bytes:
     """Return a cheap Map-Request, whose answer shows that the host's packets reach the server."""
     record = RequestRecord(Eid(host_prefix(estate.OVERLAY[-1]), host.tenant))
     return codec.encode(MapRequest(next(_SERIALS), (host.control,), (record,)))
 
 
-def _request(host: Identity, questions: int, *, is_refresh: bool = False) -> MapRequest:
+def _request(host: RawIdentity, questions: int, *, is_refresh: bool = False) -> MapRequest:
     """Build a costly Map-Request, which makes the server notify the hostile tenant's routers.
 
     Its sync token also claims that the sender has missed every revocation.
@@ -132,7 +132,7 @@ def _registration(ends: Ends) -> bytes:
 
 
 @lru_cache(64)  # Otherwise the attacker would work as hard as its victim.
-def _encode_registration(host: Identity, weight: int) -> bytes:
+def _encode_registration(host: RawIdentity, weight: int) -> bytes:
     ports = range(DATA_PORT, DATA_PORT + MAX_LOCATORS)
     key = host.control.packed * 2
     locators = tuple(Locator(host.underlay, port, key, weight=weight) for port in ports)

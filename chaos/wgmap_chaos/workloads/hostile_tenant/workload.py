@@ -23,31 +23,29 @@ from wgmap_chaos.crowd.identity import ServerEndpoint
 from wgmap_chaos.history.records import Record, Volley
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.workloads.background import Pace, running
-from wgmap_chaos.workloads.client import Identity, SimulatedClient
 from wgmap_chaos.workloads.hostile_tenant import bystander, estate, messages, portal, requests
-from wgmap_chaos.workloads.hostile_tenant.bystander import Bystander
+from wgmap_chaos.workloads.hostile_tenant.bystander import Bystander, Router
 from wgmap_chaos.workloads.hostile_tenant.messages import Ends, MessageAttack, Way
 from wgmap_chaos.workloads.hostile_tenant.portal import TRY_AGAIN, UNAVAILABLE, Portal
 from wgmap_chaos.workloads.hostile_tenant.requests import LAST_INVITATION, RequestAttack
-from wgmap_chaos.workloads.tunnel import Tunnel
+from wgmap_chaos.workloads.raw_client import RawClient, RawIdentity, RawTunnel
 
 MESSAGE_VOLLEYS = 2  # for each volley of requests
 RETRY_S = 1.0
 
 
-class Host(SimulatedClient):
-    """A simulated client that sends attacks, and answers nothing."""
+class Host(RawClient):
+    """A raw client that sends attacks, and answers nothing."""
 
     def __init__(
         self,
-        identity: Identity,
+        identity: RawIdentity,
         netns: str,
         servers: Iterable[ServerEndpoint],
-        rng: Random,
         cluster_key: ClusterKey,
     ) -> None:
         """Open its socket in a namespace; nothing is sent yet."""
-        super().__init__(identity, netns, servers, rng, lambda _: None)
+        super().__init__(identity, netns, servers)
         self._cluster_key = cluster_key
         self._received_kinds: set[int | bytes] = set()  # kinds of messages
 
@@ -69,7 +67,7 @@ class Host(SimulatedClient):
         received, self._received_kinds = self._received_kinds, set()
         return received
 
-    def _send_by(self, way: Way, tunnel: Tunnel, data: bytes) -> None:
+    def _send_by(self, way: Way, tunnel: RawTunnel, data: bytes) -> None:
         match way:
             case Way.LISP | Way.INVITATION:
                 tunnel.send(data)
@@ -80,7 +78,7 @@ class Host(SimulatedClient):
             case Way.UNDERLAY:
                 self._send(data, tunnel.server.endpoint)
 
-    def _on_datagram(self, tunnel: Tunnel, data: bytes) -> None:
+    def _on_datagram(self, tunnel: RawTunnel, data: bytes) -> None:
         if data[0] in (nat_probe.ANSWER, search.ANSWER):
             self._received_kinds.add(data[0])
         elif message := tunnel.receive(data):
@@ -106,7 +104,7 @@ class HostileTenant:
         self._pace = pace
         self._rng = rng
         self._record = record
-        self._clients: list[SimulatedClient] = []
+        self._clients: list[RawClient] = []
         self._victim = rng.choice(lab.server_names)
         self._last_invitation = LAST_INVITATION
 
@@ -139,7 +137,7 @@ class HostileTenant:
             portal.new_tenant(self._lab, self._netns, bystander.NAME)
         )
         identity = replace(estate.routers(api.tenant)[0], name=bystander.NAME)
-        router = SimulatedClient(identity, self._netns, servers, self._rng, lambda _: None)
+        router = Router(identity, self._netns, servers)
         self._clients.append(stack.enter_context(closing(router)))
         honest = Bystander(self._lab, api, router, self._record)
         await honest.enrol()
@@ -159,7 +157,7 @@ class HostileTenant:
         assert invitation.cluster_key is not None, "a cluster has one since its founding"
         invited = replace(routers[0], key=invitation.private_keys()[0])
         hosts = [
-            Host(identity, self._netns, servers, self._rng, invitation.cluster_key)
+            Host(identity, self._netns, servers, invitation.cluster_key)
             for identity in (invited, *routers)
         ]
         self._clients += [stack.enter_context(closing(host)) for host in hosts]
