@@ -4,18 +4,32 @@ Two responders run side by side with the same tables and their usual limits. The
 attacks one. An honest peer asks both in random order, so other work on the machine affects both
 alike. Lookups leave at random times, whether or not earlier ones were answered. Everything is on
 loopback without WireGuard, which is the hardest case for a ratio: no network delay hides a wait.
+
+With several responders for each server, both peers stay with the first, which has their tenant.
+A customer then asks too. Its lookups pass the attacked responder on their way to the second.
 """
 
+import itertools
 import random
 import select
 import socket
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from functools import partial
+from typing import NamedTuple
 
 from bench.hostile import attacks, processes
-from bench.hostile.attacks import ATTACKS, HONEST, HOSTILE, ONLINE, Attack, address, lookup
+from bench.hostile.attacks import (
+    ATTACKS,
+    CUSTOMER,
+    HONEST,
+    HOSTILE,
+    ONLINE,
+    Attack,
+    address,
+    lookup,
+)
 from bench.hostile.processes import ATTACKED, PORTS, QUIET
 from bench.runner import Benchmark, Run
 from bench.samples import LOST, Sample, Target, quantile
@@ -28,48 +42,62 @@ MAX_RATIO = 2.0
 READY_S = 60.0
 LOST_AFTER_S = 1.0
 NONCE = slice(4, 12)  # RFC 9301, section 5.2
+SECOND_RESPONDER = "second responder/"
+
+
+class Asker(NamedTuple):
+    """An honest peer's number, and the Map-Requests from which it chooses."""
+
+    peer: int
+    requests: Sequence[bytes]
 
 
 def measure(attack: Attack, run: Run) -> Iterator[Sample]:
     """Start responders, let the attack use up its burst allowance, and time the honest lookups."""
     rows = attacks.rows(is_hostile_large=attack.is_large)
+    honest = Asker(HONEST, [lookup(peer) for peer in ONLINE])
+    askers = {"": honest}  # by the beginning of their cases
+    if run.responders > 1:
+        rows += attacks.customer_rows()
+        askers[SECOND_RESPONDER] = Asker(CUSTOMER, [attacks.customer_lookup()])
     with ExitStack() as stack:
         stack.enter_context(run.private_network())
-        responders = {}
+        pids = {}
         for server in (ATTACKED, QUIET):
             state_dir = stack.enter_context(run.directory())
-            responders[server] = stack.enter_context(
-                forked(processes.run_responder, server, state_dir)
-            )
-            stack.enter_context(forked(processes.run_replica, state_dir, rows))
+            responders = processes.running_responders(server, state_dir, run.responders)
+            pids[server] = stack.enter_context(responders)
+            stack.enter_context(forked(processes.run_replica, state_dir, rows, run.responders))
         stack.enter_context(forked(processes.run_agents))
-        for server in responders:
-            wait_until_ready(server)
+        for server, asker in itertools.product(pids, askers.values()):
+            wait_until_ready(server, asker)
         if attack.is_popular:
             subscribe_to_attacker()
         stack.enter_context(forked(processes.run_attacker, attack))
         # A lookup should wait for a responder's other work, and never for a CPU.
-        stack.enter_context(run.real_time(responders.values()))
-        time_lookups(run.size(4.0, short=0.0))
-        meter = Meter({server: [pid] for server, pid in responders.items()})
-        latencies = time_lookups(run.size(6.0, short=0.2))
-        extra_percent = meter.cpu_percent(ATTACKED) - meter.cpu_percent(QUIET)
-    for case, server in (("quiet", QUIET), ("attacked", ATTACKED)):
-        yield Sample(case, "median latency", quantile(latencies[server], 0.5), "µs")
-        yield Sample(case, "99th percentile", quantile(latencies[server], 0.99), "µs")
-    yield Sample("attacked", "lost", latencies[ATTACKED].count(LOST), "lookups")
-    yield Sample("attacked", "extra processor load", extra_percent, "%")
+        stack.enter_context(run.real_time([*pids[ATTACKED], *pids[QUIET]]))
+        time_lookups(honest, run.size(4.0, short=0.0))
+        for path, asker in askers.items():
+            meter = Meter(pids)
+            latencies = time_lookups(asker, run.size(6.0, short=0.2))
+            extra_percent = meter.cpu_percent(ATTACKED) - meter.cpu_percent(QUIET)
+            attacked = f"{path}attacked"
+            for case, server in ((f"{path}quiet", QUIET), (attacked, ATTACKED)):
+                yield Sample(case, "median latency", quantile(latencies[server], 0.5), "µs")
+                yield Sample(case, "99th percentile", quantile(latencies[server], 0.99), "µs")
+            yield Sample(attacked, "lost", latencies[ATTACKED].count(LOST), "lookups")
+            yield Sample(attacked, "extra processor load", extra_percent, "%")
 
 
-def wait_until_ready(server: str) -> None:
-    """Wait until a responder answers. Raises TimeoutError."""
+def wait_until_ready(server: str, asker: Asker) -> None:
+    """Wait until a server answers a peer. Raises TimeoutError."""
     with socket.socket(type=socket.SOCK_DGRAM) as udp:
-        udp.bind((address(HONEST), 0))
+        udp.bind((address(asker.peer), 0))
         deadline = time.monotonic() + READY_S
         while not select.select([udp], [], [], 0.05)[0]:
             if time.monotonic() > deadline:
                 raise TimeoutError(f"no answer from {server}")
-            udp.sendto(lookup(ONLINE[0]), (server, PORTS["lisp"]))
+            udp.sendto(asker.requests[0], (server, PORTS["lisp"]))
 
 
 def subscribe_to_attacker() -> None:
@@ -81,14 +109,13 @@ def subscribe_to_attacker() -> None:
             udp.recv(MAX_DATAGRAM)
 
 
-def time_lookups(seconds: float) -> dict[str, list[float]]:
-    """Look up hosts at both responders, and return the latencies of each in microseconds."""
+def time_lookups(asker: Asker, seconds: float) -> dict[str, list[float]]:
+    """Look up hosts at both servers, and return the latencies of each in microseconds."""
     rng = random.Random(1)
-    requests = [lookup(peer) for peer in ONLINE]
     latencies: dict[str, list[float]] = {ATTACKED: [], QUIET: []}
     pending: dict[bytes, tuple[str, float]] = {}  # the server and the time of sending, by nonce
     with socket.socket(type=socket.SOCK_DGRAM) as udp:
-        udp.bind((address(HONEST), 0))
+        udp.bind((address(asker.peer), 0))
         due = time.perf_counter()
         end = due + seconds
         while (now := time.perf_counter()) < end + (LOST_AFTER_S if pending else 0.0):
@@ -101,7 +128,7 @@ def time_lookups(seconds: float) -> dict[str, list[float]]:
                 server = rng.choice((ATTACKED, QUIET))
                 # The highest bits of a nonce stay clear, or the destination would be notified.
                 nonce = rng.getrandbits(56).to_bytes(8)
-                request = bytearray(rng.choice(requests))
+                request = bytearray(rng.choice(asker.requests))
                 request[NONCE] = nonce
                 pending[nonce] = (server, time.perf_counter())
                 udp.sendto(request, (server, PORTS["lisp"]))
@@ -114,9 +141,11 @@ BENCHMARK = Benchmark(
     "An honest peer's lookups while another peer sends its most expensive messages",
     cases={attack.name: partial(measure, attack) for attack in ATTACKS},
     targets=[
-        Target(f"{attack.name}/attacked", f"{attack.name}/quiet", metric, MAX_RATIO)
+        Target(f"{attack.name}/{path}attacked", f"{attack.name}/{path}quiet", metric, MAX_RATIO)
         for attack in ATTACKS
         if attack is not attacks.FLOOD
         for metric in ("median latency", "99th percentile")
+        for path in ("", SECOND_RESPONDER)
     ],
+    takes_responders=True,
 )

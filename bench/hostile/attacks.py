@@ -9,7 +9,7 @@ from functools import cache
 from ipaddress import IPv4Address, IPv4Network
 
 from wgmap.addresses import prefix_to_bytes
-from wgmap.identifiers import DEFAULT_TENANT, NO_PEER, PeerId, PeerNumber
+from wgmap.identifiers import DEFAULT_TENANT, NO_PEER, PeerId, PeerNumber, TenantId
 from wgmap.lisp import messages
 from wgmap.lisp.codec import encode
 from wgmap.lisp.messages import NOTIFIES, Eid, MapRegister, MapRequest, Record, RequestRecord
@@ -29,12 +29,15 @@ from wgmap_cluster.state.rows import (
     Peer,
     Revocation,
     Row,
+    Tenant,
 )
 
 HOSTILE = 1  # peer numbers
 HONEST = 2
 ROUTER = 3  # has the largest possible mapping
 INVITED = 4  # not a peer, but the address of an invitation's tunnel
+CUSTOMER = 5  # the only peer of CUSTOMER_TENANT
+CUSTOMER_TENANT = TenantId(1)  # Of several responders, the second serves it.
 ONLINE = range(10, 2010)  # hosts that acknowledge notifications
 OFFLINE = range(2010, 4010)
 REVOCATIONS = 20_000
@@ -107,6 +110,26 @@ def _rows(*, is_hostile_large: bool) -> Iterator[Row]:
         yield Revocation(
             number, peer, DEFAULT_TENANT, (prefix_to_bytes(host(peer)),), _key(peer), PeerId(peer)
         )
+
+
+def customer_rows() -> tuple[Row, ...]:
+    """Return the rows of a second tenant with one host."""
+    peer = PeerNumber(CUSTOMER)
+    packed = IPv4Address(address(peer)).packed
+    prefix = prefix_to_bytes(host(peer))
+    spec = PeerSpec((prefix,))
+    locators = (Locator(packed, 1, 1, 100),)
+    return (
+        Tenant(CUSTOMER_TENANT, name="customer"),
+        Peer(peer, f"p{peer}", _key(peer)[::-1], packed, CUSTOMER_TENANT, spec, id=PeerId(peer)),
+        Mapping(CUSTOMER_TENANT, prefix, peer, _key(peer), locators, 60, 1),
+    )
+
+
+def customer_lookup() -> bytes:
+    """Return the customer's Map-Request for its own address."""
+    record = RequestRecord(Eid(host(CUSTOMER), CUSTOMER_TENANT))
+    return encode(MapRequest(1, (IPv4Address(address(CUSTOMER)),), (record,)))
 
 
 def lookup(*peers: int, nonce: int = 1, refresh: bool = False, token: bytes = b"") -> bytes:

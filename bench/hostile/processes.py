@@ -12,11 +12,14 @@ import random
 import signal
 import socket
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from typing import NamedTuple
 
 from bench.hostile.attacks import OFFLINE, SERVER_KEY, Attack, address
 from bench.support import fake_replica
+from bench.support.processes import forked
 from wgmap.lisp.codec import MAX_DATAGRAM, TYPE_MAP_NOTIFY, acknowledgement
 from wgmap.lisp.messages import LISP_PORT
 from wgmap.net import rawport
@@ -31,6 +34,7 @@ from wgmap_cluster.responder.runner import Responder
 from wgmap_cluster.responder.service import Service
 from wgmap_cluster.state.rows import Row
 from wgmap_cluster.state.state import State
+from wgmap_cluster.stream.shards import Shard, all_shards
 
 ATTACKED = "127.0.0.2"
 QUIET = "127.0.0.3"
@@ -38,20 +42,47 @@ PORTS = {"lisp": 14342, "dns": DNS_PORT, "probe": 51822}
 IP_PKTINFO = 8  # linux/in.h
 
 
-def run_responder(server: str, state_dir: Path) -> None:
+class Sockets(NamedTuple):
+    """The sockets that a responder inherits."""
+
+    lisp: socket.socket
+    dns: socket.socket
+    handover: Sequence[socket.socket]
+
+
+@contextmanager
+def running_responders(server: str, state_dir: Path, total: int) -> Iterator[list[int]]:
+    """Run a server's responders, connected as by its supervisor, and yield their process IDs."""
+    own = ipaddress.ip_address(server)
+    with ExitStack() as stack:
+        lisp = stack.enter_context(open_socket(own, PORTS["lisp"]))
+        dns = stack.enter_context(open_socket(own, PORTS["dns"]))
+        senders = []
+        receivers = []
+        for _ in range(1, total):
+            sender, receiver = socket.socketpair(type=socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+            senders.append(stack.enter_context(sender))
+            receivers.append([stack.enter_context(receiver)])
+        pids = []
+        for shard, handover in zip(all_shards(total), [senders, *receivers], strict=True):
+            child = forked(run_responder, server, state_dir, shard, Sockets(lisp, dns, handover))
+            pids.append(stack.enter_context(child))
+        yield pids
+
+
+def run_responder(server: str, state_dir: Path, shard: Shard, sockets: Sockets) -> None:
     """Run a responder with the limits that it has behind control tunnels."""
 
     async def run() -> None:
-        own = ipaddress.ip_address(server)
-        service = Service(Settings(own), random.SystemRandom(), None)
-        dns = open_socket(own, PORTS["dns"])
+        settings = Settings(ipaddress.ip_address(server), shard=shard)
+        service = Service(settings, random.SystemRandom(), None)
         # A raw socket of the quiet responder would receive the attacker's probes too.
-        if server == ATTACKED:
+        if server == ATTACKED and not shard.number:
             port = PORTS["probe"]
             raw = rawport.open_raw(socket.AF_INET, port, (nat_probe.PROBE,), RECEIVE_BUFFER_BYTES)
             cookies = Cookies(bytes(SECRET_BYTES))
             Reflector([raw], port, SERVER_KEY, cookies, service.counters, service.searches)
-        await Responder(service, open_socket(own, PORTS["lisp"]), state_dir, dns).run()
+        await Responder(service, sockets.lisp, state_dir, sockets.dns, sockets.handover).run()
 
     # The responder would warn when its replica is killed at the end.
     logging.disable(logging.WARNING)
@@ -61,12 +92,12 @@ def run_responder(server: str, state_dir: Path) -> None:
     asyncio.run(run())
 
 
-def run_replica(state_dir: Path, rows: Sequence[Row]) -> None:
-    """Feed a responder with these rows, and commit its registrations at once."""
+def run_replica(state_dir: Path, rows: Sequence[Row], responders: int) -> None:
+    """Feed a server's responders with these rows, and commit their registrations at once."""
     state = State()
     for row in rows:
         state.put(row)
-    fake_replica.serve(state_dir, rows, state)
+    fake_replica.serve(state_dir, rows, state, responders)
 
 
 def run_agents() -> None:

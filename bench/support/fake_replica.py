@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
-from itertools import islice
+from itertools import count, islice
 from pathlib import Path
 from typing import TypeAlias
 
@@ -30,30 +30,39 @@ from wgmap_cluster.stream.messages import (
 
 Responder: TypeAlias = StreamLink[ToFollower, ToReplica]
 ROWS_PER_FRAME = 500
+FIRST_INDEX = 1
 LEASE_S = 3600.0  # longer than any measurement
 
 
-def serve(state_dir: Path, rows: Iterable[Row], state: State) -> None:
-    """Send the rows to the first responder that connects, then serve it until killed.
+def serve(state_dir: Path, rows: Iterable[Row], state: State, responders: int = 1) -> None:
+    """Send the rows to the first ``responders`` that connect, then serve them until killed.
 
     Barriers succeed at once. Registrations are applied to ``state``, which may be empty if the
-    responder will receive none.
+    responders will receive none. ``rows`` is read once for each responder.
     """
-    asyncio.run(_serve(state_dir, rows, state))
+    asyncio.run(_serve(state_dir, rows, state, responders))
 
 
-async def _serve(state_dir: Path, rows: Iterable[Row], state: State) -> None:
-    async with listening(state_dir) as links:
-        link = await links.get()
-        index = 1
-        await fill(link, rows, index, LEASE_S)
+async def _serve(state_dir: Path, rows: Iterable[Row], state: State, responders: int) -> None:
+    indexes = count(FIRST_INDEX + 1)
+
+    async def answer(link: Responder) -> None:
         while True:
             for message in await link.receive():
                 if isinstance(message, Barrier):
                     link.send(BarrierDone(message.number, ok=True))
                 elif isinstance(message, Propose):
-                    index += 1
-                    link.send(_commit(state, message, index), ProposeResult(message.number, True))
+                    frame = _commit(state, message, next(indexes))
+                    link.send(frame, ProposeResult(message.number, True))
+                    for other in links:
+                        if other is not link:
+                            other.send(frame)
+
+    async with listening(state_dir) as connected:
+        links = [await connected.get() for _ in range(responders)]
+        for link in links:
+            await fill(link, rows, FIRST_INDEX, LEASE_S)
+        await asyncio.gather(*map(answer, links))
 
 
 @asynccontextmanager

@@ -435,9 +435,7 @@ class Lab:
         index: int = deadline.wait(caught_up, lambda: f"{name} catches up")["applied_index"]
 
         def reports() -> Any:
-            reported = (self._get(name, "/v1/counters") or {}).get("responders") or []
-            silent = len(self.processes(name, ("responder",))) - len(reported)
-            return reported + silent * [{}]
+            return (self._get(name, "/v1/counters") or {}).get("responders") or [{}]
 
         def has_delivered(report: dict[str, int]) -> bool:
             if report.get("index", 0) < index:
