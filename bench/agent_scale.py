@@ -29,7 +29,7 @@ def measure(run: Run) -> Iterator[Sample]:
         if pid := agent.wireguard[agent.data_interface]:  # The kernel's WireGuard has no process.
             groups["agent's wireguard-go"] = [pid]
         fleet.add(max(sizes))
-        eids = [Member(number).eid for number in range(fleet.size)]
+        eids = [Member(number).eid for number in range(max(sizes))]
         previous = 0
         for size in sizes:
             case = f"first contacts/up to {size:,}"

@@ -7,12 +7,11 @@ timing, and shares the cores and the disk with them.
 import asyncio
 from collections.abc import Iterator
 
-from bench.failover import kill_and_watch, longest_pause_s, watch
+from bench.failover import kill_and_watch, longest_pause_s, watch, watching_clients
 from bench.runner import Benchmark, Run
 from bench.samples import Sample, Target
 from bench.support.clients import FleetProcess, simulated_clients
-from bench.support.clients.client import Change
-from bench.support.clients.fleet import Fleet
+from bench.support.clients.fleet import Change, Fleet
 from bench.support.usage import Meter
 from wgmap.clock import now
 from wgmap_chaos.faults import etcd
@@ -53,9 +52,7 @@ def measure_registrations(run: Run) -> Iterator[Sample]:
 def measure_leading_server(run: Run) -> Iterator[Sample]:
     """Kill the map server that leads, while simulated clients keep registering at all servers."""
     for engine in Engine:
-        with run.lab(agents=0, engine=engine) as lab, simulated_clients(run, lab) as fleet:
-            fleet.add(1 + len(lab.server_names))
-            fleet.call(watch, 1.0)  # The handshakes with all servers are not to be measured.
+        with run.lab(agents=0, engine=engine) as lab, watching_clients(run, lab) as fleet:
             for _ in range(run.size(3, short=1)):
                 leader = lab.wait_until_healthy()
                 run.prioritize(lab)
@@ -66,9 +63,7 @@ def measure_leading_server(run: Run) -> Iterator[Sample]:
 def measure_election(run: Run) -> Iterator[Sample]:
     """Kill etcd's leader, while simulated clients keep registering at all servers."""
     yield Sample("election timeout", "pause in registrations", ELECTION_TIMEOUT_MS, "ms")
-    with run.lab(agents=0, engine=Engine.ETCD) as lab, simulated_clients(run, lab) as fleet:
-        fleet.add(1 + len(lab.server_names))
-        fleet.call(watch, 1.0)  # The handshakes with all servers are not to be measured.
+    with run.lab(agents=0, engine=Engine.ETCD) as lab, watching_clients(run, lab) as fleet:
         for _ in range(run.size(3, short=1)):
             lab.wait_until_healthy()
             run.prioritize(lab)

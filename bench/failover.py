@@ -6,22 +6,25 @@ The cluster has three servers, and the underlay a one-way delay of 20 ms.
 import asyncio
 import itertools
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, contextmanager
 from typing import TypeAlias
 
 from bench.runner import Benchmark, Run
 from bench.samples import Sample, Target, first_reply_sample
 from bench.support.clients import FleetProcess, simulated_clients
-from bench.support.clients.client import Client
 from bench.support.clients.fleet import Fleet
 from wgmap.clock import now
+from wgmap.identifiers import DEFAULT_TENANT, TenantId
+from wgmap_chaos.crowd.events import Answer
+from wgmap_chaos.crowd.host import Host
 from wgmap_chaos.faults import networks, servers
 from wgmap_chaos.lab.lab import Lab
+from wgmap_chaos.workloads import client_host
 from wgmap_chaos.workloads.first_packet import cold_pings_ms
 
 DELAY_MS = 20
 PERIOD_S = 0.02  # between two requests of a client
-RETRY_S = 0.1
+RETRY_S = 0.1  # of a registration; an agent's backoff would lengthen the pause
 Fault: TypeAlias = Callable[[Lab, str], AbstractAsyncContextManager[object]]
 
 
@@ -33,10 +36,8 @@ def measure_pauses(run: Run) -> Iterator[Sample]:
     """
     with (
         run.lab(agents=0, delay_ms=DELAY_MS) as lab,
-        simulated_clients(run, lab) as fleet,
+        watching_clients(run, lab) as fleet,
     ):
-        fleet.add(1 + len(lab.server_names))
-        fleet.call(watch, 1.0)  # The handshakes with all servers are not to be measured.
         for _ in range(run.size(3, short=1)):
             for case in ("nobody", "a follower", "the leader", "a majority"):
                 victims = choose_victims(lab, case)
@@ -44,6 +45,18 @@ def measure_pauses(run: Run) -> Iterator[Sample]:
                 pauses = asyncio.run(kill_and_watch(run, lab, fleet, victims))
                 for service, pause_s in pauses.items():
                     yield Sample(case, f"pause in {service}", 1e3 * pause_s, "ms")
+
+
+@contextmanager
+def watching_clients(run: Run, lab: Lab) -> Iterator[FleetProcess]:
+    """Provide the clients for ``watch``: one that looks up, and one to register at each server."""
+    tenant = DEFAULT_TENANT
+    if run.responders > 1:  # The default tenant's messages would never leave the first responder.
+        [tenant] = map(TenantId, asyncio.run(client_host.add_tenants(lab, 1)))
+    with simulated_clients(run, lab, RETRY_S) as fleet:
+        fleet.add(1 + len(lab.server_names), tenant)
+        fleet.call(watch, 1.0)  # The handshakes with all servers are not to be measured.
+        yield fleet
 
 
 def choose_victims(lab: Lab, case: str) -> list[str]:
@@ -92,35 +105,34 @@ async def watch(fleet: Fleet, seconds: float) -> tuple[dict[str, list[float]], f
 
     Returns the times of the answers by service, and the time at which the watch ended.
     """
-    lookup_client, *registrants = fleet.clients
-    lookup_client.answers.clear()
+    asker, *registrants = fleet.crowd.hosts
+    [eid] = asker.identity.eids
+    answers = list[Answer]()
     acknowledged: list[float] = []
 
-    async def keep_registering(client: Client, server: str) -> None:
+    async def keep_registering(host: Host, server: str) -> None:
         while True:
-            await client.register(server, retry_s=RETRY_S)
+            await fleet.crowd.register(host, only=server)
             acknowledged.append(now())
             await asyncio.sleep(PERIOD_S)
 
     tasks = [
-        asyncio.create_task(keep_registering(client, server))
-        for client, server in zip(registrants, lookup_client.tunnels, strict=True)
+        asyncio.create_task(keep_registering(host, server))
+        for host, server in zip(registrants, fleet.server_names, strict=True)
     ]
     end = now() + seconds
     while now() < end:
-        for server in lookup_client.tunnels:
-            lookup_client.look_up(server)
+        for server in fleet.server_names:
+            asker.look_up(now(), eid, done=answers.append, only=server)
         await asyncio.sleep(PERIOD_S)
     for task in tasks:
         task.cancel()
-    answers = {
-        "lookups": [answer.time for answer in lookup_client.answers],
-        "authoritative lookups": [
-            answer.time for answer in lookup_client.answers if answer.authoritative
-        ],
+    times = {
+        "lookups": [answer.time for answer in answers if answer.server is not None],
+        "authoritative lookups": [answer.time for answer in answers if answer.is_authoritative],
         "registrations": acknowledged,
     }
-    return answers, now()
+    return times, now()
 
 
 def killed_with_another(lab: Lab, name: str) -> AbstractAsyncContextManager[object]:

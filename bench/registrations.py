@@ -10,8 +10,7 @@ from functools import partial
 from bench.runner import Benchmark, Run
 from bench.samples import Sample, quantile
 from bench.support.clients import simulated_clients
-from bench.support.clients.client import Change
-from bench.support.clients.fleet import Fleet
+from bench.support.clients.fleet import Change, Fleet
 from bench.support.usage import Meter
 
 # With fewer clients, the limit of 50 registrations per second and peer would be measured.
@@ -31,6 +30,7 @@ def measure(change: Change, run: Run) -> Iterator[Sample]:
             f"all {role}s": [pid for name in lab.server_names for pid in lab.pids(name, (role,))]
             for role in ("replica", "responder")
         }
+        groups["the clients"] = [fleet.pid]  # They share the cores, and so may limit the rate.
         for window in run.size((1, 16, 64, 1024) * 3, short=(4,)):
             for role, server in (("leader", leader), ("follower", follower)):
                 case = f"{window:,} in flight/{role}"

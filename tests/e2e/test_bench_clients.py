@@ -1,5 +1,6 @@
 """The benchmarks' simulated clients against a real server, a real agent and wireguard-go."""
 
+import asyncio
 from contextlib import closing
 
 import pytest
@@ -8,14 +9,17 @@ from bench.runner import Run
 from bench.samples import LOST
 from bench.support.application import Application
 from bench.support.clients import simulated_clients
-from bench.support.clients.client import Change
-from bench.support.clients.fleet import Fleet
+from bench.support.clients.fleet import TIMEOUT_S, Change, Fleet
 from wgmap_chaos.crowd.members import Member
 from wgmap_chaos.lab.waiting import Deadline
 
 pytestmark = [pytest.mark.netns, pytest.mark.drill, pytest.mark.real_starts]
 
 MEMBERS = [Member(number) for number in range(6)]
+
+
+async def move_first(fleet: Fleet) -> None:
+    await asyncio.wait_for(fleet.crowd.move(fleet.crowd.hosts[0]), TIMEOUT_S)
 
 
 def test_clients_register_answer_an_agent_and_move() -> None:
@@ -27,11 +31,12 @@ def test_clients_register_answer_an_agent_and_move() -> None:
         assert len(latencies) == len(MEMBERS)
         assert LOST not in latencies
 
-        # The clients move in turns, so the first has moved once in each round that has begun.
-        moves, _ = fleet.call(Fleet.keep_registering, "ms1", Change.ADDRESS, 1, 0.5)
-        assert moves
-        rounds = len(moves[:: len(MEMBERS)])
-        expected = [str(MEMBERS[0].underlay[rounds % 2])]
+        for change in Change:
+            latencies, _ = fleet.call(Fleet.keep_registering, "ms1", change, 2, 0.5)
+            assert latencies
+
+        fleet.call(move_first)
+        expected = [str(MEMBERS[0].underlay[1])]
 
         def has_moved() -> bool:
             endpoints = lab.resolve(MEMBERS[0].eid)["endpoints"]

@@ -1,8 +1,7 @@
-"""Thousands of simulated agents in one process, with real WireGuard handshakes and LISP messages.
+"""The simulated hosts of ``wgmap_chaos.crowd`` as a lab's clients, in a process of their own.
 
-They live in their own namespace on a lab's underlay, and have no interfaces. The lab delays only
-the packets that go to them. They send when a benchmark tells them; ``crowd`` has agents that follow
-their own timers.
+They live in their own namespace on the underlay. The lab delays only the packets that go to them.
+``fleet`` has what they do for a benchmark, and ``data_plane`` lets them answer real agents.
 """
 
 from collections.abc import Iterator
@@ -12,10 +11,13 @@ from functools import partial
 from bench.runner import Run
 from bench.support.clients.fleet import Fleet
 from bench.support.processes import Remote, remote
-from wgmap_chaos.crowd.members import UNDERLAY, Member
+from wgmap.identifiers import DEFAULT_TENANT, TenantId
+from wgmap_chaos.crowd.members import UNDERLAY
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.namespace import Namespace
 from wgmap_chaos.workloads import client_host
+
+RETRY_S = 1.0  # A loaded server has answered by then, so it gets no copies.
 
 
 class FleetProcess:
@@ -24,20 +26,19 @@ class FleetProcess:
     def __init__(self, lab: Lab, fleet: Remote[Fleet]) -> None:
         self._lab = lab
         self.call = fleet.call
-        self.size = 0
+        self.pid = fleet.pid
 
-    def add(self, count: int) -> None:
+    def add(self, count: int, tenant: TenantId = DEFAULT_TENANT) -> None:
         """Enrol more clients, and wait until all are registered. Raises WgmapError."""
-        members = [Member(number) for number in range(self.size, self.size + count)]
-        client_host.enrol(self._lab.file.servers[0], [member.enrolment for member in members])
-        self.call(Fleet.add, count)
-        self.size += count
+        enrolments = self.call(Fleet.create, count, tenant)
+        client_host.enrol(self._lab.file.servers[0], enrolments)
+        self.call(Fleet.start)
 
 
 @contextmanager
-def simulated_clients(run: Run, lab: Lab) -> Iterator[FleetProcess]:
-    """Connect an empty fleet to a lab. Raises LabError."""
-    with remote(partial(Fleet, create_host(lab), client_host.servers(lab.file))) as fleet:
+def simulated_clients(run: Run, lab: Lab, retry_s: float = RETRY_S) -> Iterator[FleetProcess]:
+    """Connect an empty fleet to a lab; ``retry_s`` is as in ``Fleet``. Raises LabError."""
+    with remote(partial(Fleet, create_host(lab), client_host.servers(lab.file), retry_s)) as fleet:
         run.prioritize(pids=[fleet.pid])
         yield FleetProcess(lab, fleet)
 

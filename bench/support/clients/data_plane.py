@@ -8,12 +8,12 @@ import struct
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from bench.support.clients.client import Send
 from wgmap.clock import now
 from wgmap.lisp.messages import Locator
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.core.data.agreement import Agreement, Step, Sync
 from wgmap_agent.core.data.early_crypto import Header, MessageType, Seal, Secrets, read_header
+from wgmap_chaos.crowd.interface import Send
 from wgmap_chaos.crowd.members import Member
 from wgmap_chaos.crowd.noise import (
     INITIATION,

@@ -65,6 +65,7 @@ class Components:
         self.registration = _Registration(
             context, identity, saved, attachment, self.servers, self.discovery
         )
+        self.registration.retry_s = environment.registration_retry_s
         self.reports = Reports(context, self.schedule)
 
     def new_lookups(self, encoder: RequestEncoder) -> Lookups:
@@ -147,10 +148,14 @@ class _Registration(Registration):
     port: int | None = None  # to register in place of the data port
     weight = DEFAULT_WEIGHT
     only: IPv6Address | None = None  # the one server that gets the Map-Registers
+    retry_s: float | None = None  # in place of the backoff
 
     def skip_outage(self, now: float) -> None:
         self._tried = MAX_DOUBLINGS * self._servers.all
         self._timers.call_at(now + self._context.rng.uniform(0, SELDOM_S), self.send)
+
+    def _backoff_s(self) -> float:
+        return super()._backoff_s() if self.retry_s is None else self.retry_s
 
     def _with_endpoint(self, locator: Locator, own: IPAddress, public: Endpoint) -> Locator:
         if self.port is None:

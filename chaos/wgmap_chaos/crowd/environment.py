@@ -42,6 +42,9 @@ class Environment:
     overlay: tuple[IPNetwork, ...] = OVERLAY
     # A peer stays active, and so subscribed to, for this time after a contact in either direction.
     active_s: float = Settings().idle_timeout_s
+    # A fixed wait between the copies of a Map-Register. The agent's hedge and backoff would be
+    # measured in place of a server's capacity, or of its pause.
+    registration_retry_s: float | None = None
     has_tunnels: bool = True  # Otherwise there is one server, with ``insecure_listen``.
     observer: Observer = field(default_factory=Observer)  # of all hosts; it may be replaced
     rng: random.Random = field(default_factory=lambda: random.Random(1))
