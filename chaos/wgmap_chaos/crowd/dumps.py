@@ -7,7 +7,7 @@ those dumps are made, the second at the random phase that a periodic one would h
 
 from wgmap.wg.interface import InterfaceState, PeerState
 from wgmap.wg.keys import PublicKey
-from wgmap_agent.core.control.servers import MIN_IDLE_S, Server, _max_idle_s
+from wgmap_agent.core.control.servers import MIN_IDLE_S, Server
 from wgmap_agent.core.schedule import NEVER
 from wgmap_chaos.crowd.components import Components
 from wgmap_chaos.crowd.environment import Environment
@@ -28,7 +28,7 @@ class Dumps:
         self._has_news = False
         self._servers.on_interface_dump(now, InterfaceState("", None, 0, self._peers))
         due = [
-            server.heard_at + _max_idle_s(server)
+            server.heard_at + server.max_idle_s
             for server in self._servers.all
             if server.heard_at is not None and not server.unresponsive
         ]
@@ -55,6 +55,6 @@ class Dumps:
         """Bring each server's next ping to a random phase."""
         for server in self._servers.all:
             if server.heard_at is not None:
-                idle_s = self._environment.rng.uniform(0, _max_idle_s(server))
+                idle_s = self._environment.rng.uniform(0, server.max_idle_s)
                 server.heard_at = min(server.heard_at, now - idle_s)
         self.dump(now)
