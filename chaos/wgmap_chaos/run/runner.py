@@ -83,7 +83,7 @@ class Runner:
         if scenario.load.hostile_tenant or scenario.run.shared_gateway:
             await portal.open_api(lab)
         load = Load(scenario, lab, recorder)
-        rounds = Rounds(lab, recorder, load.converge, load.update_server_keys)
+        rounds = Rounds(lab, recorder, load.converge, load.update_server_keys, load.flush)
         observers = [Watch(lab, recorder.add).run()]
         if scenario.run.fleet:
             observers.append(measure_servers(lab, recorder.add))
