@@ -14,6 +14,7 @@ from wgmap_chaos.history.packets import PacketLog
 from wgmap_chaos.history.records import (
     CONTACT,
     CONVERGENCE,
+    CROWD,
     Call,
     FlowRole,
     Op,
@@ -204,7 +205,7 @@ def _gap(history: History, played: Round, answers: dict[Op, list[float]]) -> Gap
         if attempt.operation == CONTACT and since <= attempt.begun <= until
     ]
     silences = [_longest_loss_s(log, since, until) for log in data_flows(history)]
-    late = [event.by_s for event in history.lates if since <= event.at <= until]
+    late = [each.by_s for each in history.lates if each.who != CROWD and since <= each.at <= until]
     return Gap(
         " + ".join(fault.name for fault in history.faults_of(played.number)),
         max(late, default=0.0),

@@ -114,7 +114,6 @@ class FaultsSection(Section):
     together: Share = 0.25  # the probability of that
     hold_s: tuple[Seconds, Seconds] = (1.0, 8.0)  # the range of a hold's least duration
     calm_s: Seconds = 0.0  # before each round
-    in_order: bool = False  # The rounds come as listed, and the seed chooses only their victims.
 
     @model_validator(mode="after")
     def _check_range(self) -> Self:

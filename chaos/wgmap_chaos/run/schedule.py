@@ -76,8 +76,7 @@ class Schedule:
     def round(self, number: int) -> PlannedRound:
         """Return the plan of the round with this number, counted from 1."""
         passes, position = divmod(number - 1, self.length)
-        shuffled = self._rng(f"pass {passes}").sample(self._entries, self.length)
-        kinds = (self._entries if self._faults.in_order else shuffled)[position]
+        kinds = self._rng(f"pass {passes}").sample(self._entries, self.length)[position]
         rng = self._rng(f"round {number}")
         partners = [other for other in self._partners if not kinds[0].excludes(other)]
         if len(kinds) == 1 and partners and rng.random() < self._faults.together:

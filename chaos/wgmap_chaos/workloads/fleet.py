@@ -24,7 +24,7 @@ from wgmap_agent.core.nonces import Purpose
 from wgmap_chaos.crowd.host import Host
 from wgmap_chaos.crowd.identity import Identity, ServerEndpoint
 from wgmap_chaos.crowd.members import PORT, Member
-from wgmap_chaos.history.records import Call, Op, Record
+from wgmap_chaos.history.records import CROWD, Call, Late, Op, Record
 from wgmap_chaos.lab.waiting import until, until_true
 from wgmap_chaos.workloads import probes, recorded_crowd
 from wgmap_chaos.workloads.background import Pace, running
@@ -144,6 +144,7 @@ class Fleet:
         async with running(
             self._pace.run(lambda _: None),
             self._census.run(self._servers, self._record),
+            self._record_lateness(),
             *(self._repeat(rate, self._pace, call) for rate, call in checked if rate),
             *(self._repeat(rate, Pace(), call) for rate, call in own if rate),
         ):
@@ -228,6 +229,14 @@ class Fleet:
     def _admit(self, host: Host) -> None:
         self._clients.append(host)
         self._by_tenant[host.identity.tenant].append(host)
+
+    async def _record_lateness(self) -> None:
+        """Record each second's longest delay of the hosts' timers, which lowers their load."""
+        while True:
+            self._crowd.max_lag_s = 0.0
+            await asyncio.sleep(1.0)
+            if (lag_s := self._crowd.max_lag_s) > probes.LATE_S:
+                self._record(Late(who=CROWD, at=now() - lag_s, by_s=lag_s))
 
     async def _repeat(self, rate: float, pace: Pace, call: Callable[[], None]) -> None:
         due = now()

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from dataclasses import astuple
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -58,14 +59,11 @@ def test_a_size_that_cannot_run_is_refused_with_its_option(options: dict[str, in
 
 
 @pytest.mark.parametrize("engine", Engine)
-@pytest.mark.parametrize("seed", [1, 2])
-def test_on_each_engine_one_server_and_all_are_stopped_cut_off_and_last_killed(
-    engine: Engine, seed: int
-) -> None:
-    planned = Schedule(scenario.load("fleet", engine=engine, seed=seed))
+def test_on_each_engine_one_server_and_all_are_killed_stopped_and_cut_off(engine: Engine) -> None:
+    planned = Schedule(scenario.load("fleet", engine=engine))
     names = [each.name for each in planned.select(range(1, planned.length + 1))]
-    assert " ".join(name.split()[0] for name in names) == "kill stop stop cut cut kill kill"
-    assert all("all servers" in name for name in names[2::2])
+    actions = {(name.split()[0], "all servers" in name) for name in names}
+    assert actions == set(product(("kill", "stop", "cut"), (False, True)))
 
 
 def subscribed(count_at: Callable[[int], int], until: int = 600) -> list[Record]:
