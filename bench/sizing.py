@@ -27,20 +27,19 @@ from wgmap.protocol.shared_gateways import SEATS
 from wgmap_agent.core.control.registration import MAX_RETRY_S
 from wgmap_agent.core.control.subscriptions import WANTED_SERVERS
 from wgmap_agent.gateway.client import POLL_INTERVAL_S
+from wgmap_chaos.run.fleet import CONTACTS_PER_HOUR, MOVES_PER_DAY, RENEWALS_PER_HOUR
 
 SMALL_RUN = 1_000  # agents
 LARGE_RUN = 20_000
 SERVER_PROCESSES = ("supervisor", "replica", "responder", "admin")
 PROCESSES = (*SERVER_PROCESSES, "wireguard-go")
 TENANTS_IN_LARGE_RUN = 100_000  # in ``large_cluster``
+ENGINES = ("embedded", "etcd")  # likewise
 TENANTS_MEASURED = 30  # in the case ``tenants`` of ``devices``
 RESPONDER_COUNTS = (1, 2, 4)  # in ``responders``
 
-# The assumed behaviour of an average agent. Half of its peers stay for hours, and are renewed.
-CONTACTS_PER_HOUR = 20
-RENEWALS_PER_HOUR = 20
-PEERS = 20  # to which it has a tunnel at any time
-MOVES_PER_DAY = 2
+# An average agent's rates are those of the scenario ``fleet``.
+PEERS = 20  # to which it has a tunnel at any time; half of them stay for hours, and are renewed
 # The part of a dead server's subscriptions that are replaced in the busiest minute, as seen by the
 # busiest survivor. ``tests/sim/test_server_load.py`` checks it, also for agents of release 0.3.
 REPLACED_IN_A_MINUTE = 0.7
@@ -152,10 +151,10 @@ def estimate(
     )
 
 
-def advise(agents: int, servers: int) -> Needs:
-    """Return the needs with the fewest responders that keep to ADVISED_LOAD, or else the most."""
+def advise(agents: int, servers: int) -> Needs | None:
+    """Return the needs with the fewest responders that keep to ADVISED_LOAD, or None if none do."""
     choices = [estimate(agents, servers, responders) for responders in RESPONDER_COUNTS]
-    return next((needs for needs in choices if needs.responder_share <= ADVISED_LOAD), choices[-1])
+    return next((needs for needs in choices if needs.responder_share <= ADVISED_LOAD), None)
 
 
 def responder_ratio(responders: int, metric: str) -> float:
@@ -188,11 +187,16 @@ def memory_for_tenants(tenants: int) -> tuple[float, int]:
     The use is in proportion to the peak in ``large_cluster``, whose hosts have no tunnels.
     """
     measured_gb = max(
-        sum(peak_memory_gb(engine, process) for process in SERVER_PROCESSES)
-        for engine in ("embedded", "etcd")
+        sum(peak_memory_gb(engine, process) for process in SERVER_PROCESSES) for engine in ENGINES
     )
     in_use_gb = measured_gb * tenants / TENANTS_IN_LARGE_RUN
     return in_use_gb, _round_up(HEADROOM * in_use_gb, MIN_MEMORY_GB)
+
+
+def memory_for_further_responder(tenants: int) -> float:
+    """Return the gigabytes to buy for each further responder, for tenants with two hosts each."""
+    measured_gb = max(peak_memory_gb(engine, "responder") for engine in ENGINES)
+    return HEADROOM * measured_gb * tenants / TENANTS_IN_LARGE_RUN
 
 
 def responder_limit(servers: int, responders: int) -> int:
@@ -254,9 +258,9 @@ def _cost_s(kind: str, role: str = "responder") -> float:
 
 
 def _agents_that_fill(share: Callable[[int], float]) -> int:
-    """Return the fleet size at which the CPU estimate reaches one core, floored to 10,000."""
+    """Return the fleet size at which the CPU estimate reaches one core, floored to 1,000."""
     agents = int((1 - share(0)) / (share(1) - share(0)))
-    return agents - agents % 10_000
+    return agents - agents % 1_000
 
 
 def _round_up(value: float, minimum: int) -> int:

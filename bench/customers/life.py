@@ -30,7 +30,6 @@ from typing import Any, NamedTuple
 import click
 import tomli_w
 from msgspec.structs import replace
-from wgmap_chaos.workloads.raw_client import RawTunnel
 
 from bench.customers import rows
 from bench.runner import Run
@@ -54,6 +53,7 @@ from wgmap_chaos.lab.topology import CONTROL_PREFIX, OVERLAY, Engine
 from wgmap_chaos.lab.waiting import Deadline
 from wgmap_chaos.workloads import client_host
 from wgmap_chaos.workloads.lisp import LispClient
+from wgmap_chaos.workloads.raw_client import RawTunnel
 from wgmap_cluster.admin import backup
 from wgmap_cluster.log.etcd.log import SNAPSHOT_BYTES, SNAPSHOT_DIVISOR
 from wgmap_cluster.log.raft.directory import SNAPSHOT_NAME

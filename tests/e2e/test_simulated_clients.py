@@ -6,7 +6,6 @@ import ipaddress
 import socket
 
 import pytest
-from wgmap_chaos.workloads.raw_client import RawTunnel
 
 from support.netns import netbed
 from wgmap.addresses import Endpoint, control_address
@@ -15,6 +14,7 @@ from wgmap.wg.interface import Backend, InterfaceConfig, PeerConfig
 from wgmap.wg.keys import PrivateKey
 from wgmap_chaos.crowd.identity import ServerEndpoint
 from wgmap_chaos.lab.namespace import socket_in
+from wgmap_chaos.workloads.raw_client import RawTunnel
 from wgmap_cluster.config import CONTROL_PORT
 from wgmap_cluster.interfaces.setup import TunnelSpec, ensure_interface
 

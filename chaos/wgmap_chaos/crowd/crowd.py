@@ -6,7 +6,7 @@ how late the timers were.
 
 import asyncio
 import socket
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Iterable
 from typing import TypeAlias, TypeVar
 
 from wgmap.addresses import IPAddress
@@ -104,14 +104,6 @@ class Crowd:
             self.environment.servers = infos
             for host in self.hosts:
                 host.on_servers_configured(now())
-
-    def count_subscribed(
-        self, down: Collection[str] = (), hosts: Iterable[Host] | None = None
-    ) -> int:
-        """Count the hosts, by default of all, that are subscribed at servers that are not down."""
-        servers = self.environment.servers
-        live = {server.control_address for server in servers if server.name not in down}
-        return sum(host.is_subscribed(live) for host in (self.hosts if hosts is None else hosts))
 
     def spread_timers(self, host: Host) -> None:
         """Bring a host's periodic messages to random phases, as after hours of running."""

@@ -5,7 +5,6 @@ from collections import Counter
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from ipaddress import IPv6Address
 
 from wgmap import clock
 from wgmap.addresses import IPNetwork
@@ -55,9 +54,6 @@ class Environment:
     # Those of the agent's core, "messages" for all that the hosts send, and those of the tunnels.
     counters: Counter[str] = field(default_factory=Counter)
     reassembly: Reassembly = field(default_factory=Reassembly)
-    # Of each server's responder, the last one that was new to the whole crowd.
-    incarnations: dict[IPv6Address, bytes] = field(default_factory=dict)
-    _seen_incarnations: set[bytes] = field(default_factory=set)
 
     @cached_property
     def nonces(self) -> Nonces:
@@ -75,9 +71,3 @@ class Environment:
             if known.control_address == server.control_address:
                 return known.name
         return server.name
-
-    def on_incarnation(self, server: IPv6Address, incarnation: bytes) -> None:
-        """Record that a host has heard of a run of a server's responder."""
-        if incarnation not in self._seen_incarnations:
-            self._seen_incarnations.add(incarnation)
-            self.incarnations[server] = incarnation

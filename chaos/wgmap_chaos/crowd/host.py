@@ -5,7 +5,7 @@ After each input it dispatches their events, runs their due timers, and passes t
 ``Interface``. ``tests/sim/test_simulated_host.py`` compares it with whole agents.
 """
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from ipaddress import IPv4Address, IPv6Address
 from typing import Protocol, TypeAlias
@@ -15,7 +15,6 @@ from wgmap.addresses import Endpoint, IPAddress, host_prefix
 from wgmap.identifiers import TenantId
 from wgmap.lisp.messages import MapNotify, MapReply
 from wgmap.lisp.records import DEFAULT_PORT
-from wgmap.lisp.sync_token import UNKNOWN
 from wgmap.protocol import assignments, nat_probe, parts
 from wgmap_agent.core import types
 from wgmap_agent.core.control.discovery import DEFAULT_WEIGHT, EndpointsDiscovered
@@ -122,21 +121,6 @@ class Host:
     def active_peers(self) -> int:
         """The number of peers to which the host keeps subscriptions."""
         return len(self._peers)
-
-    def is_subscribed(self, live: Collection[IPv6Address]) -> bool:
-        """Return whether the list of servers and each active peer have all their subscriptions.
-
-        That is two each, unless fewer servers live. A subscription counts only at a ``live``
-        server, and only if no host of the crowd knows a later run of that server's responder.
-        """
-        incarnations = self._environment.incarnations
-        current = [
-            server
-            for server in self._core.servers.all
-            if (address := server.info.control_address) in live
-            and server.incarnation == incarnations.get(address)
-        ]
-        return self._core.subscriptions.are_complete(current, max(1, len(live)))
 
     @property
     def incarnations(self) -> dict[str, bytes]:
@@ -309,8 +293,6 @@ class Host:
         received = core.servers.received(now, source, data)
         if received is None:
             return
-        if server.incarnation != UNKNOWN:
-            self._environment.on_incarnation(source, server.incarnation)
         self._dispatch(now)  # A restarted server has lost the subscriptions before this message.
         _, message = received
         if isinstance(message, MapReply):

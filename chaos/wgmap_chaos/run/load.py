@@ -143,6 +143,7 @@ class Load:
         try:
             await self._import([host.enrolment() for host in probes.identities()])
             self._probes.set_servers(self._servers)
+            await self._probes.wait_until_probing()
             yield
         finally:
             await self._probes.end()

@@ -13,7 +13,6 @@ import asyncio
 import gc
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
-from dataclasses import replace
 from functools import partial
 from ipaddress import IPv4Address
 from random import Random
@@ -36,7 +35,6 @@ FIRST_WITNESS_EID = IPv4Address("10.66.207.0")
 # The numbers of ``Member``. The probes have those below.
 FIRST_WITNESS = 100
 FIRST_CLIENT = 200
-MAX_ROAMING_CLIENTS = 50_000  # For more, the underlay has only one address each.
 HOT = 8  # this many clients get HOT_SHARE of the checked calls
 HOT_SHARE = 0.5
 RETIRED_SHARE = 0.1  # of the calls concern clients that are revoked, or about to be
@@ -69,9 +67,7 @@ class Plan(NamedTuple):
         """Return a client's identity. Tenants are assigned round robin, and reuse the same EIDs."""
         offset, turn = divmod(number, len(self.tenants))
         member = Member(FIRST_CLIENT + number)
-        own = recorded_crowd.identity(f"l{number}", member, FIRST_EID + offset, self.tenants[turn])
-        may_roam = self.clients <= MAX_ROAMING_CLIENTS
-        return own if may_roam else replace(own, underlay=own.underlay[:1])
+        return recorded_crowd.identity(f"l{number}", member, FIRST_EID + offset, self.tenants[turn])
 
     def witnesses(self) -> list[Identity]:
         """Return the hosts that watch the responders, at least one for each that has a tenant."""

@@ -61,6 +61,11 @@ class Probes:
         """Send the worker the map servers; the first call starts the probing."""
         self._worker.send(client_host.to_json(servers))
 
+    async def wait_until_probing(self) -> None:
+        """Wait until the hosts have started, after the first ``set_servers``. Raises LabError."""
+        if not await self._worker.read_line():
+            raise LabError("the probes do not start")
+
     async def end(self) -> None:
         """Stop the probe clients' process, which finishes writing its records. Raises LabError."""
         await self._worker.end()
@@ -118,6 +123,7 @@ async def work(plan: Plan, record: Callable[[Record], None]) -> None:
     hosts = [calls.crowd.add(identity) for identity in identities()]
     await asyncio.gather(*map(calls.start, hosts))
     await until_true(lambda: all(host.is_settled for host in hosts), "the probes have started")
+    worker.answer("probing")
     askers = hosts[:ASKERS]
     asked = itertools.cycle(host.identity for host in hosts[ASKERS : ASKERS + ASKED])
     registrars = itertools.cycle(hosts[ASKERS + ASKED :])
