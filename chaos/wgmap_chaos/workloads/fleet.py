@@ -146,10 +146,12 @@ class Fleet:
             await self._stopped.wait()
         await asyncio.gather(*self._tasks)
         # A host repeats its registration for ever, and would change the state while that is read.
-        for host in self._retired:
+        # Only the askers are waited for: if another's enrolment is lost, the reading must show it.
+        spare = self._clients[len(self._askers) :]
+        for host in self._retired + [host for host in spare if not host.is_settled]:
             self._crowd.stop(host)
         await until_true(
-            lambda: all(host.is_settled for host in self._clients), "all clients are registered"
+            lambda: all(host.is_settled for host in self._askers), "all askers are registered"
         )
 
     async def stop(self) -> None:

@@ -24,6 +24,7 @@ from wgmap_chaos.crowd.identity import Identity, ServerEndpoint
 from wgmap_chaos.crowd.members import PORT, Member
 from wgmap_chaos.history.file import Recorder
 from wgmap_chaos.history.records import Call, Late, Op, Record
+from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.waiting import until_true
 from wgmap_chaos.workloads import client_host, recorded_crowd, worker
 from wgmap_chaos.workloads.recorded_crowd import RecordedCrowd

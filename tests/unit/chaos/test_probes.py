@@ -27,6 +27,7 @@ async def test_a_hanging_call_does_not_delay_later_calls() -> None:
             metronome.stopped.set()
             hung.set()
         await hung.wait()
+        recorded.append(call(begun[0]))
         return call(begun[0])
 
     async with asyncio.timeout(TIMEOUT_S):
@@ -61,5 +62,5 @@ async def test_a_late_probe_records_its_lateness_and_catches_up_with_its_schedul
 
 def test_probe_clients_have_unique_names_and_eids() -> None:
     everybody = identities()
-    assert len({call.eid for call in everybody}) == len({call.name for call in everybody})
+    assert len({call.eids for call in everybody}) == len({call.name for call in everybody})
     assert all(call.name.startswith("p") for call in everybody)

@@ -168,3 +168,12 @@ def test_a_subscriber_that_misses_a_mapping_change_is_a_violation(
         call(Op.NOTIFIED, at, who="l2", result=number),
     )
     assert found == ({"pushes"} if is_stuck else set())
+
+
+def test_a_revoked_subscriber_is_owed_no_notification() -> None:
+    assert not broken(
+        rounds(SERVER_DOWN),
+        call(Op.LOOKUP, 90, who="l2", server="ms1", result=1, authoritative=True),
+        call(Op.REVOKE, 95, key="l2"),
+        call(Op.REGISTER, 105, who="l1", value=2, result=2),
+    )

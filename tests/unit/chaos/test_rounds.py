@@ -123,3 +123,16 @@ async def test_a_fault_is_healed_if_the_next_cannot_be_injected(player: Player) 
     with pytest.raises(LabError, match="no such tool"):
         await player.play(player.fault("kill", SERVER_DOWN), player.fault("trace", None))
     assert player.steps == ["inject kill", "heal kill"]
+
+
+async def test_a_stage_sees_the_records_that_another_process_still_holds(player: Player) -> None:
+    held: list[float] = []
+
+    def flush() -> None:
+        # The registration is made after one look at the history, and arrives with the next.
+        for time in held:
+            player.recorder.add(call(Op.REGISTER, time, ended=time))
+        held[:] = [now()]
+
+    player.flush.side_effect = flush
+    assert "recovered" in await player.play(player.fault("kill", NO_QUORUM))

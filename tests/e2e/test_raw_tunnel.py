@@ -1,4 +1,4 @@
-"""Simulated clients, which are WireGuard without a device, against a real one."""
+"""The tunnel of a raw client, which is WireGuard without a device, against a real one."""
 
 import asyncio
 import contextlib
@@ -23,7 +23,7 @@ PREFIX = ipaddress.IPv6Network("fd77:676d:6170::/64")
 OWN = ipaddress.IPv6Address("fd77:676d:6170::1")
 
 
-async def test_a_simulated_client_exchanges_messages_with_a_real_wireguard_device(
+async def test_a_raw_tunnel_exchanges_messages_with_a_real_wireguard_device(
     backend: Backend,
 ) -> None:
     key = PrivateKey.generate()

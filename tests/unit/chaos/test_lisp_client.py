@@ -1,4 +1,4 @@
-"""How a simulated client distinguishes the answer to its registration from a notification."""
+"""How a test client distinguishes the answer to its registration from a notification."""
 
 from ipaddress import IPv6Address, ip_address, ip_network
 
@@ -6,8 +6,10 @@ import pytest
 
 from wgmap.lisp.codec import decode, encode
 from wgmap.lisp.messages import Eid, Locator, MapNotify, MapNotifyAck, Record
-from wgmap_chaos.workloads.client import MAX_NUMBER, shown
+from wgmap_chaos.crowd.events import number_in
 from wgmap_chaos.workloads.lisp import LispClient, Notification
+
+MAX_NUMBER = 65535  # of a registration
 
 
 def client() -> LispClient:
@@ -34,5 +36,5 @@ def test_every_notification_is_acknowledged_and_only_a_new_content_is_recorded()
         notification = lisp.receive(encode(MapNotify(nonce, records)))
         assert isinstance(notification, Notification)
         assert decode(notification.ack) == MapNotifyAck(nonce, records)
-        recorded.append(shown(notification.records))
+        recorded.append(number_in(notification.records))
     assert recorded == [7, 0, 8, 0, 0]
