@@ -61,7 +61,7 @@ async def live_through_a_restart(lab: Lab, crowd: Crowd) -> None:
     while not (answer := await crowd.look_up(others[0], eid, Purpose.REVALIDATE)).is_authoritative:
         pass
     assert number_in(answer.records) == numbered.number
-    await until(lambda: crowd.count_subscribed() == len(hosts))
+    await until(lambda: all(host.is_subscribed_at(numbered.incarnations) for host in hosts))
 
     async with servers.killed(lab, ["ms1"]):
         await crowd.register(numbered)
@@ -69,7 +69,7 @@ async def live_through_a_restart(lab: Lab, crowd: Crowd) -> None:
         await until(lambda: expected <= notifications.numbers)
     while (await crowd.look_up(numbered, eid, only="ms1")).server != "ms1":
         pass
-    await until(lambda: crowd.count_subscribed() == len(hosts))
+    await until(lambda: all(host.is_subscribed_at(numbered.incarnations) for host in hosts))
 
 
 def test_hosts_register_move_and_stay_subscribed_while_a_server_restarts() -> None:

@@ -45,8 +45,7 @@ def simulated_clients(run: Run, lab: Lab, retry_s: float = RETRY_S) -> Iterator[
 
 def create_host(lab: Lab) -> str:
     """Create a namespace that has all members' addresses, and return its name. Raises LabError."""
-    netns = client_host.create(lab.plan)
-    Namespace(netns).ip("route", "add", "local", str(UNDERLAY), "dev", "lo")
-    for host in lab.file.members:
-        Namespace(host.netns).ip("route", "add", str(UNDERLAY), "via", str(client_host.ADDRESS))
+    netns = client_host.create_for_crowd(lab)
+    for agent in lab.file.agents:
+        Namespace(agent.netns).ip("route", "add", str(UNDERLAY), "via", str(client_host.ADDRESS))
     return netns

@@ -15,12 +15,13 @@ from wgmap.clock import now
 from wgmap_chaos.crowd.events import Answer
 from wgmap_chaos.crowd.host import Host
 from wgmap_chaos.history.records import Subscribed
+from wgmap_cluster.stream.shards import all_shards
 
 INTERVAL_S = 0.5
 LIVE_S = 1.5  # A server is live for this long after an authoritative answer.
 
 
-class Shard:
+class Tally:
     """The hosts that one responder of each server serves, and their witness."""
 
     def __init__(self, witness: Host, hosts: Collection[Host]) -> None:
@@ -34,9 +35,7 @@ class Shard:
         """Let the witness ask each server, whose answer also shows a restart of the responder."""
         [own] = self._witness.identity.eids
         for server in servers:
-            self._witness.look_up(
-                time, own, done=self._on_answer, only=server
-            )
+            self._witness.look_up(time, own, done=self._on_answer, only=server)
 
     def count(self, time: float) -> int:
         """Return the number of hosts that have subscribed since the live servers last changed."""
@@ -62,28 +61,25 @@ class Census:
 
     def __init__(self, witnesses: Sequence[Host], hosts: Sequence[Host], responders: int) -> None:
         """Each responder that serves a host needs one of the ``witnesses`` in its tenants."""
-
-        def responder_of(host: Host) -> int:
-            return host.identity.tenant % responders
-
-        self._shards = [
-            Shard(witness, [host for host in hosts if responder_of(host) == responder])
-            for responder, witness in {responder_of(each): each for each in witnesses}.items()
-        ]
+        self._tallies: list[Tally] = []
+        for shard in all_shards(responders):
+            if witness := next((w for w in witnesses if shard.has(w.identity.tenant)), None):
+                served = [host for host in hosts if shard.has(host.identity.tenant)]
+                self._tallies.append(Tally(witness, served))
 
     def remove(self, host: Host) -> None:
         """Stop counting a host, because it is revoked."""
-        for shard in self._shards:
-            shard.hosts.discard(host)
+        for tally in self._tallies:
+            tally.hosts.discard(host)
 
     async def run(self, servers: Sequence[str], record: Callable[[Subscribed], None]) -> None:
         """Record a sample twice a second, until cancelled."""
         while True:
             asked_at = now()
-            for shard in self._shards:
-                shard.ask(asked_at, servers)
+            for tally in self._tallies:
+                tally.ask(asked_at, servers)
             await asyncio.sleep(INTERVAL_S)
             # The sample has the time of the questions, since it knows of no later restart.
-            hosts = sum(len(shard.hosts) for shard in self._shards)
-            subscribed = sum(shard.count(now()) for shard in self._shards)
+            hosts = sum(len(tally.hosts) for tally in self._tallies)
+            subscribed = sum(tally.count(now()) for tally in self._tallies)
             record(Subscribed(time=asked_at, hosts=hosts, subscribed=subscribed))

@@ -24,6 +24,7 @@ from wgmap_chaos.crowd.identity import Identity, ServerEndpoint
 from wgmap_chaos.crowd.members import PORT, Member
 from wgmap_chaos.history.file import Recorder
 from wgmap_chaos.history.records import Call, Late, Op, Record
+from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.waiting import until_true
 from wgmap_chaos.workloads import client_host, recorded_crowd, worker
 from wgmap_chaos.workloads.recorded_crowd import RecordedCrowd
@@ -60,6 +61,11 @@ class Probes:
     def set_servers(self, servers: Iterable[ServerEndpoint]) -> None:
         """Send the worker the map servers; the first call starts the probing."""
         self._worker.send(client_host.to_json(servers))
+
+    async def wait_until_probing(self) -> None:
+        """Wait until the hosts have started, after the first ``set_servers``. Raises LabError."""
+        if not await self._worker.read_line():
+            raise LabError("the probes do not start")
 
     async def end(self) -> None:
         """Stop the probe clients' process, which finishes writing its records. Raises LabError."""
@@ -118,6 +124,7 @@ async def work(plan: Plan, record: Callable[[Record], None]) -> None:
     hosts = [calls.crowd.add(identity) for identity in identities()]
     await asyncio.gather(*map(calls.start, hosts))
     await until_true(lambda: all(host.is_settled for host in hosts), "the probes have started")
+    worker.answer("probing")
     askers = hosts[:ASKERS]
     asked = itertools.cycle(host.identity for host in hosts[ASKERS : ASKERS + ASKED])
     registrars = itertools.cycle(hosts[ASKERS + ASKED :])

@@ -1,4 +1,4 @@
-"""Simulated clients, which are WireGuard without a device, against a real one."""
+"""The tunnel of a raw client, which is WireGuard without a device, against a real one."""
 
 import asyncio
 import contextlib
@@ -6,7 +6,6 @@ import ipaddress
 import socket
 
 import pytest
-from wgmap_chaos.workloads.raw_client import RawTunnel
 
 from support.netns import netbed
 from wgmap.addresses import Endpoint, control_address
@@ -15,6 +14,7 @@ from wgmap.wg.interface import Backend, InterfaceConfig, PeerConfig
 from wgmap.wg.keys import PrivateKey
 from wgmap_chaos.crowd.identity import ServerEndpoint
 from wgmap_chaos.lab.namespace import socket_in
+from wgmap_chaos.workloads.raw_client import RawTunnel
 from wgmap_cluster.config import CONTROL_PORT
 from wgmap_cluster.interfaces.setup import TunnelSpec, ensure_interface
 
@@ -23,7 +23,7 @@ PREFIX = ipaddress.IPv6Network("fd77:676d:6170::/64")
 OWN = ipaddress.IPv6Address("fd77:676d:6170::1")
 
 
-async def test_a_simulated_client_exchanges_messages_with_a_real_wireguard_device(
+async def test_a_raw_tunnel_exchanges_messages_with_a_real_wireguard_device(
     backend: Backend,
 ) -> None:
     key = PrivateKey.generate()
