@@ -229,13 +229,15 @@ def start_pair(lab: Lab) -> tuple[Host, Host]:
 def test_a_host_is_not_subscribed_until_it_has_replaced_the_servers_that_restarted() -> None:
     lab = Lab(delay=DELAY_S, agents=0)
     alice, bob = start_pair(lab)
-    live = [server.info.control_address for server in lab.servers]
+    former = alice.incarnations
     assert (alice.active_peers, bob.active_peers) == (1, 1)
-    assert alice.is_subscribed(live)
+    assert alice.is_subscribed_at(former)
     for server in lab.servers[:2]:
         server.restart()
-    lab.wait_until(lambda: not alice.is_subscribed(live), 5.0)
-    lab.wait_until(lambda: alice.is_subscribed(live) and bob.is_subscribed(live), 30.0)
+    lab.wait_until(lambda: len(set(bob.incarnations.values()) - set(former.values())) == 2, 5.0)
+    live = bob.incarnations
+    assert not alice.is_subscribed_at(live)
+    lab.wait_until(lambda: alice.is_subscribed_at(live) and bob.is_subscribed_at(live), 30.0)
     lab.run(alice.active_s)
     assert (alice.active_peers, bob.active_peers) == (0, 0)
 

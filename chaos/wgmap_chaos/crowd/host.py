@@ -5,7 +5,7 @@ After each input it dispatches their events, runs their due timers, and passes t
 ``Interface``. ``tests/sim/test_simulated_host.py`` compares it with whole agents.
 """
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from ipaddress import IPv4Address, IPv6Address
 from typing import Protocol, TypeAlias
@@ -15,7 +15,6 @@ from wgmap.addresses import Endpoint, IPAddress, host_prefix
 from wgmap.identifiers import TenantId
 from wgmap.lisp.messages import MapNotify, MapReply
 from wgmap.lisp.records import DEFAULT_PORT
-from wgmap.lisp.sync_token import UNKNOWN
 from wgmap.protocol import assignments, nat_probe, parts
 from wgmap_agent.core import types
 from wgmap_agent.core.control.discovery import DEFAULT_WEIGHT, EndpointsDiscovered
@@ -123,19 +122,21 @@ class Host:
         """The number of peers to which the host keeps subscriptions."""
         return len(self._peers)
 
-    def is_subscribed(self, live: Collection[IPv6Address]) -> bool:
+    @property
+    def incarnations(self) -> dict[str, bytes]:
+        """The run of each server's responder that the host has last heard of, by server name."""
+        name_of = self._environment.name_of
+        return {name_of(server.info): server.incarnation for server in self._core.servers.all}
+
+    def is_subscribed_at(self, live: Mapping[str, bytes]) -> bool:
         """Return whether the list of servers and each active peer have all their subscriptions.
 
-        That is two each, unless fewer servers live. A subscription counts only at a ``live``
-        server, and only if no host of the crowd knows a later run of that server's responder.
+        That is two each, unless fewer servers live. ``live`` has the servers at which they count,
+        as in ``incarnations``. A subscription at an earlier run of a responder does not count.
         """
-        incarnations = self._environment.incarnations
-        current = [
-            server
-            for server in self._core.servers.all
-            if (address := server.info.control_address) in live
-            and server.incarnation == incarnations.get(address)
-        ]
+        name_of = self._environment.name_of
+        servers = self._core.servers.all
+        current = [each for each in servers if each.incarnation == live.get(name_of(each.info))]
         return self._core.subscriptions.are_complete(current, max(1, len(live)))
 
     def preferred_server(self, now: float) -> str:
@@ -292,8 +293,6 @@ class Host:
         received = core.servers.received(now, source, data)
         if received is None:
             return
-        if server.incarnation != UNKNOWN:
-            self._environment.on_incarnation(source, server.incarnation)
         self._dispatch(now)  # A restarted server has lost the subscriptions before this message.
         _, message = received
         if isinstance(message, MapReply):

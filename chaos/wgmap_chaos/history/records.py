@@ -10,6 +10,7 @@ from wgmap_chaos.history.effect import Effect
 
 CONVERGENCE = "recovery"  # the operation of each ``Attempt`` to find the lab recovered
 CONTACT = "first contact"  # likewise, of two agents
+CROWD = "crowd"  # who is ``Late`` if the process of the simulated hosts is
 
 
 class Outcome(StrEnum):
@@ -53,6 +54,16 @@ class _Record(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True)
 
 
+class Fleet(_Record):
+    """The further parameters of a run whose simulated clients stand for an ISP's hosts."""
+
+    tenants: int
+    responders: int  # of each server
+    contacts_per_hour: float  # of each host
+    moves_per_day: float
+    cores: int  # of the machine, which all servers and the hosts share
+
+
 class Run(_Record):
     """The first record of a history: the parameters of the chaos run."""
 
@@ -64,6 +75,7 @@ class Run(_Record):
     servers: int
     agents: int
     clients: int
+    fleet: Fleet | None = None
     operations: tuple[Op, ...] = ()  # that the load tries all the time
     probes: bool = False  # whether probe clients ran; their names start with p
     load: float = 0.0  # the load average at the start
@@ -214,6 +226,21 @@ class Load(_Record):
     share: float  # of the scenario's rates, at which the load runs from now on
 
 
+class Subscribed(_Record):
+    """A sample of how many simulated hosts would learn of a move of their contacts.
+
+    A host counts if it is registered, and its subscriptions are at two live servers, or at the only
+    one. A server is live if it answers with authority, and has not restarted since it accepted the
+    subscription. So the hosts of a dead server do not count, even before they notice. A host that
+    counts is judged again only when the live servers change (``workloads.census``).
+    """
+
+    kind: Literal["subscribed"] = "subscribed"
+    time: float
+    hosts: int  # that were enrolled before the first round, without the revoked ones
+    subscribed: int  # those of them that count
+
+
 class NameQuery(_Record):
     """The answer to a DNS query, on an agent's host, for the IPv4 address of a peer."""
 
@@ -301,6 +328,16 @@ class Sample(_Record):
     run_delay_s: float = 0.0  # its main thread's total wait for a CPU
 
 
+class ServerLoad(_Record):
+    """One reading of the work that a map server has done."""
+
+    kind: Literal["server load"] = "server load"
+    server: str
+    at: float
+    cpu_s: float  # of all its processes so far, including wireguard-go and those that have ended
+    messages: int | None  # that its present responders have served; None if it does not answer
+
+
 class Vanished(_Record):
     """A process that has exited or was replaced."""
 
@@ -355,6 +392,7 @@ Record: TypeAlias = Annotated[
     | RepeatedHandshake
     | Resets
     | Load
+    | Subscribed
     | NameQuery
     | FeedRead
     | Usage
@@ -363,6 +401,7 @@ Record: TypeAlias = Annotated[
     | Leadership
     | DeviceDump
     | Sample
+    | ServerLoad
     | Vanished
     | Logged
     | Final

@@ -2,6 +2,7 @@
 
 Hold and recovery are *stages*. Each lasts until all events that ``checkers.progress`` expects in it
 have occurred, or until the timeout that means "stuck". The workloads run all the time.
+With a fleet, the round then goes on until all hosts are subscribed.
 """
 
 import asyncio
@@ -10,7 +11,7 @@ from contextlib import AsyncExitStack
 from random import Random
 
 from wgmap.clock import now
-from wgmap_chaos.checkers import progress
+from wgmap_chaos.checkers import progress, subscriptions
 from wgmap_chaos.checkers.progress import Expectation
 from wgmap_chaos.history.file import Recorder
 from wgmap_chaos.history.records import Fault, Round, Stage
@@ -34,17 +35,20 @@ class Rounds:
         recorder: Recorder,
         converge: Callable[[Deadline], Awaitable[None]],
         on_rekey: Callable[[], None],
+        flush: Callable[[], Awaitable[None]],
     ) -> None:
         """Prepare to inject faults into a lab, and to record them.
 
         ``converge`` waits until the lab has recovered. ``on_rekey`` is called when a fault has
-        given a server new keys.
+        given a server new keys. ``flush`` waits until the history has all that other processes
+        have recorded so far.
         """
         self._lab = lab
         self._record = recorder.add
         self._history = recorder.history
         self._converge = converge
         self._on_rekey = on_rekey
+        self._flush = flush
         self.current = 0  # the number of the round that has begun last
 
     async def play(self, planned: PlannedRound) -> str:
@@ -53,15 +57,19 @@ class Rounds:
         Raises StuckError if the lab does not recover, and LabError if a fault cannot be injected.
         """
         self.current = planned.number
+        await asyncio.sleep(planned.calm_s)
         begun = now()
         line = await self._disturb(planned) if planned.kinds else ""
         healed = now()
         deadline = Deadline(STUCK_S)
         await self._converge(deadline)
         missing = await self._wait_for_effects(healed, deadline, is_hold=False)
+        is_subscribed = bool(missing) or await self._wait_for_subscriptions(healed)
         self._record(Round(number=planned.number, begun=begun, ended=now()))
         if missing:
             raise StuckError(f"no recovery within {STUCK_S:.0f} s: {progress.describe(missing[0])}")
+        if not is_subscribed:
+            raise StuckError(f"not all hosts were subscribed within {subscriptions.BOUND_S:.0f} s")
         return f"{line}, recovered in {now() - healed:.0f} s"
 
     async def _disturb(self, planned: PlannedRound) -> str:
@@ -110,6 +118,18 @@ class Rounds:
         self._record(stage)
         return missing
 
+    async def _wait_for_subscriptions(self, healed: float) -> bool:
+        """Wait until all hosts of a fleet are subscribed, and return whether that has happened."""
+        if self._history.run.fleet is None:
+            return True
+        # The checker needs a sample from after its bound.
+        deadline = Deadline(healed + subscriptions.BOUND_S + LAST_LOOK_S - now())
+        while subscriptions.all_subscribed_after_s(self._history, healed) is None:
+            if not deadline.remaining:
+                return False
+            await asyncio.sleep(POLL_S)
+        return True
+
     async def _poll(
         self, stage: Stage, deadline: Deadline, *checkers: str
     ) -> tuple[Stage, list[Expectation]]:
@@ -119,6 +139,8 @@ class Rounds:
         """
         while True:
             stage = stage.model_copy(update={"ended": now()})
+            # A record that came later could add an expectation to a stage that has already ended.
+            await self._flush()
             expected = progress.expectations(self._history, stage, *checkers)
             missing = [expectation for expectation in expected if expectation.met_at is None]
             if not (missing and deadline.remaining):
