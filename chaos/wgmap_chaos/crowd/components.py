@@ -164,8 +164,8 @@ class _Registration(Registration):
     port: int | None = None  # to register in place of the data port
     weight = DEFAULT_WEIGHT
     only: IPv6Address | None = None  # the one server that gets the Map-Registers
-    _encoded: tuple[object, bytes] = (None, b"")  # the last Map-Register, after what determines it
     retry_s: float | None = None  # in place of the backoff
+    _encoded: tuple[object, bytes] = (None, b"")  # the last Map-Register, after what determines it
 
     def skip_outage(self, now: float) -> None:
         self._tried = MAX_DOUBLINGS * self._servers.all
