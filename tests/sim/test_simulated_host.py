@@ -106,7 +106,7 @@ class Story:
         self._phase = "just dead"
         lab.servers[0].die()
         died_at = lab.now
-        # Half of the hosts ask every server in turn. The others must notice by themselves.
+        # Half of the hosts make contacts at once. The others must notice the death by themselves.
         self._contacted_at.clear()
         for index in range(0, HOSTS, 2):
             self._contact((3, 5, 7), index)
@@ -202,7 +202,7 @@ def test_the_comparison_notices_hosts_that_do_not_subscribe_again(
             notify(self, now)
 
     monkeypatch.setattr(Subscriptions, "on_servers_changed", ignore_losses)
-    assert ("just dead", "all", "refreshes") in differences()
+    assert ("just dead", "ms2", "all") in differences()
 
 
 @pytest.mark.slow
@@ -229,13 +229,15 @@ def start_pair(lab: Lab) -> tuple[Host, Host]:
 def test_a_host_is_not_subscribed_until_it_has_replaced_the_servers_that_restarted() -> None:
     lab = Lab(delay=DELAY_S, agents=0)
     alice, bob = start_pair(lab)
-    live = [server.info.control_address for server in lab.servers]
+    former = alice.incarnations
     assert (alice.active_peers, bob.active_peers) == (1, 1)
-    assert alice.is_subscribed(live)
+    assert alice.is_subscribed_at(former)
     for server in lab.servers[:2]:
         server.restart()
-    lab.wait_until(lambda: not alice.is_subscribed(live), 5.0)
-    lab.wait_until(lambda: alice.is_subscribed(live) and bob.is_subscribed(live), 30.0)
+    lab.wait_until(lambda: len(set(bob.incarnations.values()) - set(former.values())) == 2, 5.0)
+    live = bob.incarnations
+    assert not alice.is_subscribed_at(live)
+    lab.wait_until(lambda: alice.is_subscribed_at(live) and bob.is_subscribed_at(live), 30.0)
     lab.run(alice.active_s)
     assert (alice.active_peers, bob.active_peers) == (0, 0)
 

@@ -11,7 +11,6 @@ subscribes again as an agent does. It has no data plane, no interface and no dis
     await asyncio.gather(crowd.start(alice), crowd.start(bob))
     answer = await crowd.look_up(alice, bob.identity.eids[0], Purpose.CONTACT)
     await crowd.move(bob)  # Alice is notified.
-    crowd.count_subscribed(down={"ms2"})
 
 Each host needs underlay addresses of its own, which are local to the socket's namespace and routed
 to it. ``members`` has a range for that.

@@ -5,7 +5,6 @@ from collections import Counter
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from ipaddress import IPv6Address
 
 from wgmap import clock
 from wgmap.addresses import IPNetwork
@@ -44,6 +43,9 @@ class Environment:
     overlay: tuple[IPNetwork, ...] = OVERLAY
     # A peer stays active, and so subscribed to, for this time after a contact in either direction.
     active_s: float = Settings().idle_timeout_s
+    # A fixed wait between the copies of a Map-Register. The agent's hedge and backoff would be
+    # measured in place of a server's capacity, or of its pause.
+    registration_retry_s: float | None = None
     has_tunnels: bool = True  # Otherwise there is one server, with ``insecure_listen``.
     observer: Observer = field(default_factory=Observer)  # of all hosts; it may be replaced
     rng: random.Random = field(default_factory=lambda: random.Random(1))
@@ -56,9 +58,6 @@ class Environment:
     reassembly: Reassembly = field(default_factory=Reassembly)
     # A server without tunnels answers no searches, so the crowd applies that server's limit itself.
     search_limit: RateLimiter = field(default_factory=lambda: RateLimiter(searches.TOTAL_RATE))
-    # Of each server's responder, the last one that was new to the whole crowd.
-    incarnations: dict[IPv6Address, bytes] = field(default_factory=dict)
-    _seen_incarnations: set[bytes] = field(default_factory=set)
 
     @cached_property
     def nonces(self) -> Nonces:
@@ -76,9 +75,3 @@ class Environment:
             if known.control_address == server.control_address:
                 return known.name
         return server.name
-
-    def on_incarnation(self, server: IPv6Address, incarnation: bytes) -> None:
-        """Record that a host has heard of a run of a server's responder."""
-        if incarnation not in self._seen_incarnations:
-            self._seen_incarnations.add(incarnation)
-            self.incarnations[server] = incarnation

@@ -32,7 +32,9 @@ from wgmap_chaos.history.records import (
     Round,
     Run,
     Sample,
+    ServerLoad,
     Stage,
+    Subscribed,
     Usage,
     Vanished,
     Volley,
@@ -62,7 +64,9 @@ class History:
     repeated_handshakes: list[RepeatedHandshake] = field(default_factory=list)
     resets: list[Resets] = field(default_factory=list)
     loads: list[Load] = field(default_factory=list)
+    subscribed: list[Subscribed] = field(default_factory=list)
     samples: list[Sample] = field(default_factory=list)
+    server_loads: list[ServerLoad] = field(default_factory=list)
     vanished: list[Vanished] = field(default_factory=list)
     logged: list[Logged] = field(default_factory=list)
     finals: list[Final] = field(default_factory=list)
@@ -88,7 +92,9 @@ class History:
             RepeatedHandshake: self.repeated_handshakes,
             Resets: self.resets,
             Load: self.loads,
+            Subscribed: self.subscribed,
             Sample: self.samples,
+            ServerLoad: self.server_loads,
             Vanished: self.vanished,
             Logged: self.logged,
             Final: self.finals,

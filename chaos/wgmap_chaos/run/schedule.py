@@ -25,6 +25,7 @@ class PlannedRound:
     kinds: tuple[FaultType, ...]
     hold_s: float = 0.0  # at least
     seed: int = 0  # chooses the victims
+    calm_s: float = 0.0  # before the first fault
 
     @property
     def name(self) -> str:
@@ -81,7 +82,7 @@ class Schedule:
         if len(kinds) == 1 and partners and rng.random() < self._faults.together:
             kinds = rng.choice(partners), *kinds
         hold_s = max(rng.uniform(*self._faults.hold_s), *(kind.hold_s for kind in kinds))
-        return PlannedRound(number, kinds, hold_s, rng.getrandbits(64))
+        return PlannedRound(number, kinds, hold_s, rng.getrandbits(64), self._faults.calm_s)
 
     def select(self, numbers: Sequence[int]) -> list[PlannedRound]:
         """Return the plans of these rounds, except those that this machine cannot inject."""
