@@ -3,6 +3,7 @@
 import json
 import tomllib
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -33,7 +34,12 @@ def test_the_key_is_written_only_if_the_inventory_sets_it(
     assert played.code == 0, played.output
 
     path = tmp_path / "server.toml"
-    options = {"path": str(path), "validate": ["true"], "group": None, "overwrite": False}
+    options: dict[str, Any] = {
+        "path": str(path),
+        "validate": ["true"],
+        "group": None,
+        "overwrite": False,
+    }
     for name, expected in (("set", 2), ("unset", None)):
         settings = json.loads((tmp_path / f"{name}.json").read_text())
         assert run_module(SETTINGS, settings=settings, **options)["changed"]
