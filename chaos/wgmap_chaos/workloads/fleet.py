@@ -210,10 +210,12 @@ class Fleet:
         Raises StuckError.
         """
         numbers = {}
+        # One refresh of each EID shows the linearizability checker the end of its history.
+        op = Op.REFRESH if server == self._servers[0] else Op.LOOKUP
 
         async def ask(target: Identity) -> Call | None:
             asker = self._by_tenant[target.tenant][0]
-            call = await self._calls.ask_at(server, asker, target, Op.LOOKUP)
+            call = await self._calls.ask_at(server, asker, target, op)
             return call if call.authoritative else None
 
         async def read(target: Identity) -> None:
