@@ -6,7 +6,9 @@ rates. All of it is recorded alike. The fleet has a process of its own (``fleet_
 
 An agent soon avoids a server that is cut off, and prefers any answer with authority. That would
 hide the answers that the checkers most need to see. So some checked lookups are *audited*: they are
-sent once more, to one random server, whose answer is recorded whatever it is.
+sent once more, to one random server, whose answer is recorded whatever it is. Likewise an agent never
+repeats an older registration, so the servers would seldom get two out of order. So some checked
+registrations *race* an older one, which has just been sent to a random server.
 """
 
 import asyncio
@@ -40,6 +42,7 @@ HOT_SHARE = 0.5
 RETIRED_SHARE = 0.1  # of the calls concern clients that are revoked, or about to be
 TRESPASS_SHARE = 0.03  # of the lookups ask in another tenant, if there is one
 AUDIT_SHARE = 0.5  # of the checked lookups and refreshes
+RACE_SHARE = 0.25  # of the checked registrations
 MIN_SPARE = 4  # clients that are no askers; with fewer, none is revoked
 MAX_PENDING = 2000  # further calls are skipped
 WINDOW = 32  # hosts that start, or are read at the end, at a time
@@ -265,7 +268,10 @@ class Fleet:
             self._spawn(self._calls.ask(host, target, Op.LOOKUP, Purpose.CONTACT))
 
     def _register(self) -> None:
-        self._spawn(self._calls.register(self._target()))
+        host = self._target()
+        if self._rng.random() < RACE_SHARE:
+            self._spawn(self._calls.register(host, only=self._rng.choice(self._servers)))
+        self._spawn(self._calls.register(host))
 
     def _ask(self, op: Op) -> None:
         target = self._target()

@@ -9,6 +9,7 @@ import hashlib
 import socket
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from ipaddress import IPv4Address
 from random import Random
 
@@ -109,9 +110,9 @@ class RecordedCrowd:
         """Move a host to its next address, and record its registration."""
         return await self._await_registration(host, self.crowd.move)
 
-    async def register(self, host: Host) -> Call:
-        """Register a host with its next number, and record that."""
-        return await self._await_registration(host, self.crowd.register)
+    async def register(self, host: Host, only: str | None = None) -> Call:
+        """Register a host with its next number, if need be at ``only`` one server; record that."""
+        return await self._await_registration(host, partial(self.crowd.register, only=only))
 
     async def ask(
         self, host: Host, target: Identity, op: Op, purpose: Purpose = Purpose.REFRESH
