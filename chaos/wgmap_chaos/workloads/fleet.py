@@ -6,9 +6,10 @@ rates. All of it is recorded alike. The fleet has a process of its own (``fleet_
 
 An agent soon avoids a server that is cut off, and prefers any answer with authority. That would
 hide the answers that the checkers most need to see. So some checked lookups are *audited*: they are
-sent once more, to one random server, whose answer is recorded whatever it is. Likewise an agent never
-repeats an older registration, so the servers would seldom get two out of order. So some checked
-registrations *race* an older one, which has just been sent to a random server.
+sent once more, to one random server, whose answer is recorded whatever it is.
+
+An agent never repeats an older registration, so the servers would seldom get two out of order.
+Hence some checked registrations *race* an older one, which has just been sent to a random server.
 """
 
 import asyncio
