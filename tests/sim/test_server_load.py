@@ -7,6 +7,7 @@ from support.lanes import slow
 from support.sim.agents.failover_load import FAILOVER_S, SETTLE_S, CountingLab, busiest_minute
 from support.sim.agents.host import Host
 from wgmap_agent.core.control.servers import MAX_IDLE_S, SELDOM_S
+from wgmap_chaos.run.fleet import CONTACTS_PER_HOUR
 
 FLEET = 40
 
@@ -51,9 +52,9 @@ def test_the_sizing_covers_the_busiest_minute_after_a_servers_death(
         monkeypatch.setattr("wgmap_agent.core.control.lookups.rotate", lambda *_: None)
     lab = CountingLab(FLEET)
     lab.connect(sizing.PEERS - 2, seconds=30)  # The other two come while the hosts' timers spread.
-    lab.run_contacts(int(MAX_IDLE_S), sizing.CONTACTS_PER_HOUR)
+    lab.run_contacts(int(MAX_IDLE_S), CONTACTS_PER_HOUR)
     lab.servers[0].die()
-    lookups = lab.run_contacts(FAILOVER_S, sizing.CONTACTS_PER_HOUR)
+    lookups = lab.run_contacts(FAILOVER_S, CONTACTS_PER_HOUR)
     simulated_per_s = busiest_minute(lookups) / 60 / FLEET
     planned_per_s = sum(sizing.requests_per_s(len(lab.servers), sizing.Phase.FAILOVER))
     assert planned_per_s / 2 < simulated_per_s <= planned_per_s
