@@ -1,7 +1,7 @@
 """Checks that all hosts of a fleet are subscribed again after each heal, within the agent's timers.
 
-A restarted server has lost its subscriptions, and cannot tell anybody. An idle host finds out at
-its next liveness check, which may take longer than the timeout of all other progress.
+A restarted responder has lost its subscriptions, and announces that. An idle host that misses the
+announcement finds out at its next liveness check, later than the timeout of all other progress.
 """
 
 from wgmap_agent.core.control.servers import MAX_IDLE_S
