@@ -10,6 +10,9 @@ Meanwhile silence counts neither here nor in ``expiry``. The fraction of silent 
 worse test: a large tenant could stop the events and the expiry of all others. One host in the
 servers' own LAN hides an outage of their uplink, so nothing irreversible may depend on this test
 alone.
+
+A server on which one of several responders is missing still receives keepalives, but some hosts
+cannot renew their mappings there. So its report brings peers online, but does not end deafness.
 """
 
 from collections import OrderedDict, deque
@@ -41,6 +44,7 @@ class Hearing(Struct, frozen=True, array_like=True):
 
     gaps: tuple[int, ...]  # between their sorted numbers; most take one byte
     has_tunnels: bool  # Without tunnels there are no keepalives to miss.
+    serves_all: bool = True  # whether all its responders work; release 0.3 ignores this field
 
 
 class HeardPeers:
@@ -54,7 +58,7 @@ class HeardPeers:
         for number in numbers:
             self._heard_after[number] = max(after, self._heard_after.get(number, after))
 
-    def report(self, since: float, *, has_tunnels: bool = True) -> Hearing:
+    def report(self, since: float, *, has_tunnels: bool = True, serves_all: bool = True) -> Hearing:
         """Dequeue peers for one report to the leader. If it is lost, they are soon seen again.
 
         Peers last seen before ``since`` are dropped, so that a server that was partitioned marks no
@@ -64,7 +68,7 @@ class HeardPeers:
         taken = (self._heard_after.popitem(last=False) for _ in range(count))
         numbers = sorted(number for number, after in taken if after >= since)
         gaps = tuple(number - previous for previous, number in pairwise([0, *numbers]))
-        return Hearing(gaps, has_tunnels)
+        return Hearing(gaps, has_tunnels, serves_all)
 
 
 class PresenceJudge:
@@ -92,7 +96,7 @@ class PresenceJudge:
         return now - self._last_tick <= MAX_TICK_GAP_S
 
     def is_deaf(self, now: float) -> bool:
-        """Return whether no server has lately received a packet from any host."""
+        """Return whether no server with all its responders has lately heard any host."""
         return now - self._host_heard_at >= DEAF_PART * self._offline_after_s
 
     def tick(
@@ -108,7 +112,7 @@ class PresenceJudge:
         self._forget_deleted(state)
         heard = [PeerNumber(number) for hearing in hearings for number in accumulate(hearing.gaps)]
         self._heard_at |= dict.fromkeys(heard, now)
-        if heard or any(not hearing.has_tunnels for hearing in hearings):
+        if any(each.serves_all and (each.gaps or not each.has_tunnels) for each in hearings):
             self._host_heard_at = now
         for number in (*heard, *self._scan.step(state)):
             if self._has_changed(now, state, number):

@@ -29,7 +29,7 @@ class ServerNote(msgspec.Struct, frozen=True, array_like=True):
     authoritative: bool  # whether its answers are authoritative (the lease holds)
     reachable_agents: int | None  # control peers with a recent handshake; None if unknown
     candidate: bool = False  # whether it is trying to become the leader
-    served: int | None = None  # the index that all its responders have reached; None without any
+    served: int | None = None  # the index that all its responders have reached; None if one is down
     reads: int = VERSION  # the newest version of commands and rows that it supports
     release: str = __version__  # of the running process
     free_bytes: int | None = None  # on the file system of its state directory

@@ -33,7 +33,7 @@ from support.waiting import TIMEOUT_S, eventually
 from wgmap.clock import now
 from wgmap.config import parse
 from wgmap.errors import UnavailableError
-from wgmap.identifiers import DEFAULT_TENANT, TenantId
+from wgmap.identifiers import DEFAULT_TENANT, PeerNumber, TenantId
 from wgmap.wg.interface import InterfaceConfig, PeerConfig
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin.api.root import AdminApi
@@ -44,9 +44,10 @@ from wgmap_cluster.log.interface import LogError, Outcome, Proposal
 from wgmap_cluster.log.voters import Member, VoterChangeError
 from wgmap_cluster.membership import membership_file
 from wgmap_cluster.membership.membership_file import SavedMembership
+from wgmap_cluster.replica import publisher
 from wgmap_cluster.replica import replica as module
 from wgmap_cluster.replica.members import Roster, keep_file
-from wgmap_cluster.replica.presence import Hearing
+from wgmap_cluster.replica.presence import Hearing, PresenceJudge
 from wgmap_cluster.replica.replica import Replica
 from wgmap_cluster.state import commands
 from wgmap_cluster.state.commands import Done, Refused
@@ -56,6 +57,7 @@ from wgmap_cluster.state.rows import Tenant
 from wgmap_cluster.state.state import SMALL_CLUSTER_TENANTS
 from wgmap_cluster.stream.messages import SOCKET_NAME, Frame, ResponderNote
 from wgmap_cluster.stream.proposer import MAX_ATTEMPTS
+from wgmap_cluster.stream.shards import Shard
 
 CONFIG = """
 [server]
@@ -295,6 +297,29 @@ async def test_the_status_has_the_counters_of_the_replica_the_log_and_the_respon
         assert counters["replica"]["feed.errors"] == 3
         assert counters["log"]["commit_index"] == len(whole.log.entries) > 0
         await client.close()
+
+
+async def test_no_silence_counts_while_a_responder_is_missing_but_hosts_come_online(
+    whole: Whole, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Keepalives still arrive, but the hosts of a missing responder cannot renew their mappings."""
+    monkeypatch.setattr(publisher, "REPORT_TIMEOUT_S", 10 * TIMEOUT_S)
+    monkeypatch.setattr(module.Replica, "_keep_presence", lambda _: asyncio.sleep(0))
+    whole.before(bootstrap(1), enrol("a1", 1, "10.66.1.0/24"))
+    judge = PresenceJudge(0.0, 120.0)
+    clients = []
+    async with whole.running():
+        for shard in (Shard(1, 2), Shard(0, 2)):
+            client = await Client.attach(whole.directory / SOCKET_NAME, shard=shard)
+            clients.append(client)
+            client.link.send(ResponderNote({"index": 1}))
+            await client.barrier(1)
+            whole.replica.publisher.heard.add([PeerNumber(1)], now() + TIMEOUT_S)
+            hearings = await whole.replica._collect_hearings()
+            assert judge.tick(1.0, 1.0, whole.machine.state, hearings), "the host is online"
+            assert judge.is_deaf(1.0) == (len(clients) < shard.total)
+        for client in clients:
+            await client.close()
 
 
 def hear_hosts_elsewhere(monkeypatch: pytest.MonkeyPatch) -> None:
