@@ -32,7 +32,6 @@ request.
 The list of map servers is kept up to date in the same way, under the key SERVER_LIST.
 """
 
-from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
@@ -73,8 +72,9 @@ class Subscription:
     servers: dict[Server, float] = field(default_factory=dict)  # with the end of each one's TTL
     cached_at: float = -NEVER  # when it was last added to the known peers
     unconfirmed_count: int = 0  # non-authoritative mappings since the last authoritative one
-    # The refreshes at each server since the last one that added a server.
-    refreshes: Counter[Server] = field(default_factory=Counter)
+    # The servers that were asked since the last refresh that added a server, each with the ordinal
+    # number of its latest refresh.
+    asked: dict[Server, int] = field(default_factory=dict)
     overdue_at: float = -NEVER  # the end of the last authoritative TTL; trials begin then
     trial_began_at: float = NEVER  # NEVER: No trial is under way.
     failed_trials: int = 0  # in a row
@@ -84,6 +84,11 @@ class Subscription:
     def is_tentative(self) -> bool:
         """Whether the peer's grants are unconfirmed, as they may come from a reordered message."""
         return self.tentative_since != NEVER
+
+    @property
+    def refresh_count(self) -> int:
+        """The number of refreshes since the last one that added a server."""
+        return max(self.asked.values(), default=0)
 
     @property
     def expires(self) -> float:
@@ -157,7 +162,7 @@ class Subscriptions:
             # A peer can cause notifications at will. They must not put off a refresh that is
             # needed, so only a subscription that has gained a server or is complete starts anew.
             if server not in subscription.servers or len(subscription.servers) >= WANTED_SERVERS:
-                subscription.refreshes.clear()
+                subscription.asked.clear()
                 self._timers.cancel(self._refresh, mapping.key)
             # Not ``now``: a tunnel ignores a message with an older Map-Version. The caller then
             # passes the mapping that the tunnel already had, which that message has not confirmed.
@@ -209,7 +214,7 @@ class Subscriptions:
             subscription = self._by_key.get(key)
             if subscription is not None:
                 subscription.servers.clear()
-                subscription.refreshes.clear()
+                subscription.asked.clear()
                 self._refresh_by(refresh_at, key)
                 refresh_at += 1 / self._settings.refreshes_per_s
 
@@ -244,7 +249,7 @@ class Subscriptions:
             subscription.tentative_since = NEVER
         if len(subscription.servers) >= WANTED_SERVERS and not subscription.is_tentative:
             return NEVER
-        factor: int = 2 ** min(subscription.refreshes.total(), MAX_DOUBLINGS)
+        factor: int = 2 ** min(subscription.refresh_count, MAX_DOUBLINGS)
         return SECOND_SERVER_MARGIN * self._settings.staleness_s * factor
 
     def _end_of_rights(self, key: PublicKey, confirmed_at: float) -> float:
@@ -297,12 +302,12 @@ class Subscriptions:
             subscription.trial_began_at = min(subscription.trial_began_at, now)
         candidates = self._candidates(now, subscription)
         if candidates:
-            # No server is asked twice before the others, because one may be non-authoritative for
-            # a long time.
-            server = min(candidates, key=lambda candidate: subscription.refreshes[candidate])
+            # The least recently asked server is next, because one may be non-authoritative for a
+            # long time.
+            server = min(candidates, key=lambda candidate: subscription.asked.get(candidate, 0))
             if self._lookups.start_refresh(now, _prefix_to_refresh(now, mapping), server):
                 self._context.counters["mapping_refreshed"] += 1
-                subscription.refreshes[server] += 1
+                subscription.asked[server] = subscription.refresh_count + 1
                 self._servers.pass_turn(server)
         next_at = now + RETRY_S if candidates or is_expired else subscription.expires
         self._refresh_by(min(next_at, subscription.confirm_by), key)

@@ -74,6 +74,22 @@ def test_a_lost_server_costs_one_lookup_for_each_of_its_subscriptions() -> None:
     assert 100.0 < refresh.at < 120.0
 
 
+def test_a_server_that_returns_without_authority_does_not_get_all_refreshes() -> None:
+    control = subscribed([PEER], "ms1")
+    returning = control.server("ms3")
+    asked = []
+
+    def start_refresh(_now: float, _prefix: IPNetwork, server: Server) -> bool:
+        asked.append(server.info.name)
+        return True
+
+    control.lookups.start_refresh = start_refresh  # type: ignore[method-assign, assignment]
+    for count in range(14):
+        returning.unresponsive = count < 10
+        control.subscriptions._refresh(2.0 + count, PEER.key)
+    assert asked == 10 * ["ms2"] + 2 * ["ms3", "ms2"]
+
+
 def test_a_restarted_server_has_lost_its_subscriptions() -> None:
     control = subscribed([PEER], "ms1", "ms2")
     control.receive(2.0, "ms1", MapNotify(7, (), xtr=mark(4, 4, b"1" * 16).xtr()))
