@@ -8,10 +8,9 @@ import os
 import socket
 from collections.abc import Sequence
 
+from wgmap_cluster.responder.cookies import SECRET_BYTES
 from wgmap_cluster.stream.shards import all_shards
 from wgmap_cluster.supervisor.children import Child
-
-SECRET_BYTES = 32  # of the key for cookies
 
 
 def responder_children(

@@ -19,10 +19,12 @@ from wgmap.wg.keys import PrivateKey
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.interfaces.setup import control_tunnel, mesh_tunnel
 from wgmap_cluster.main import main
+from wgmap_cluster.runtime import state_dir
 from wgmap_cluster.runtime.state_dir import MESH_KEY, locked, make_keys
 from wgmap_cluster.setup import founding
 from wgmap_cluster.supervisor.supervisor import (
     RELOAD_RESULT_FILE,
+    RELOAD_TIMEOUT_S,
     Supervisor,
     check_reload,
     reload,
@@ -196,6 +198,25 @@ async def test_a_reload_request_during_a_reload_waits_for_the_next_reload(tmp_pa
         await eventually(outcome.exists)
         serving.cancel()
         asyncio.get_running_loop().remove_signal_handler(signal.SIGHUP)
+
+
+async def test_each_restarted_responder_extends_the_deadline_of_a_reload(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path = written(tmp_path, f"responders = 2\n{FREE}")
+    supervisor = Supervisor(path, load(path, ServerConfig), [], "none")
+    first, second = (responder.ready for responder in supervisor._responders)
+    first.set()
+    second.set()
+    monkeypatch.setattr(state_dir, "now", lambda: 0.0)
+    commands_deadline = state_dir.LoadingDeadline(tmp_path, RELOAD_TIMEOUT_S)
+    restarting = asyncio.create_task(supervisor._restart_children())
+    await eventually(lambda: not first.is_set())
+    first.set()
+    await eventually(lambda: not second.is_set())
+    restarting.cancel()
+    monkeypatch.setattr(state_dir, "now", lambda: RELOAD_TIMEOUT_S + 1)
+    assert not commands_deadline.has_passed()
 
 
 # -------------------------------------------------------------------------------- program
