@@ -26,6 +26,7 @@ def test_a_responder_adds_its_predecessors_counts_but_not_its_own_after_a_reconn
     service.consumer.has_tables = False  # as in a process that has just started
     earlier = EarlierCounts({"lookup.received": 5}, {"lookup": latency.snapshot()})
     service.on_replica_message(earlier, network.now)
+    service.on_replica_message(EarlierCounts(), network.now)  # from a restarted replica
     service.consumer.has_tables = True
     network.ask("a1", "10.66.9.9/32")
     service.lookup_latency.observe(0.002)
