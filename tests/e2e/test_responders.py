@@ -65,8 +65,8 @@ def resolve(host: Agent, name: str) -> list[str]:
 def is_traced(lab: Lab, tenant: str) -> bool:
     """Return whether a trace from a tenant's office to its shop shows their notifications."""
     arguments = "--json", "trace", SHOP, "--from=office", f"--tenant={tenant}"
-    contacts = json.loads(lab.wgmap(*arguments, check=False))["contacts"]["contacts"]
-    return {contact["tenant"] for contact in contacts} == {tenant}
+    view = json.loads(lab.wgmap(*arguments, check=False))["contacts"]  # None if it ended early
+    return bool(view) and {contact["tenant"] for contact in view["contacts"]} == {tenant}
 
 
 def test_each_responder_serves_its_tenants_and_restarts_alone(isp: Lab) -> None:
@@ -106,4 +106,5 @@ def test_each_responder_serves_its_tenants_and_restarts_alone(isp: Lab) -> None:
     isp.wgmap("peer", "set", "shop", "--tenant=acme", *changes)
     assert reaches(blue_office, MOVED_SHOP)
     assert reaches(shop, OFFICE)
-    assert not isp.run(office.netns, "wg", "show", office.data_interface, "peers").split()
+    list_peers = partial(isp.run, office.netns, "wg", "show", office.data_interface, "peers")
+    wait_until(lambda: not list_peers().split(), "its former neighbour closes the tunnel")

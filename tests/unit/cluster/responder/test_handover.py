@@ -14,7 +14,7 @@ from support.builders.tables import SETTINGS, Network, control, enrolled, mapped
 from support.waiting import eventually
 from wgmap.identifiers import TenantId
 from wgmap.lisp.messages import NOTIFIES
-from wgmap_cluster.responder import early_drop, handover
+from wgmap_cluster.responder import early_drop, handover, runner
 from wgmap_cluster.responder.handover import (
     TENANT_WAITING,
     Datagram,
@@ -82,8 +82,9 @@ async def test_datagrams_wait_in_order_for_a_responder_that_does_not_read(pair: 
 
 
 async def test_each_responder_answers_its_own_tenants_and_only_the_first_counts_floods(
-    pair: Pair,
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(runner, "now", lambda: 0.0)  # On a stalled machine a lookup would be shed.
     rows: list[Row] = [Tenant(FLOODER), Tenant(TenantId(2))]
     tenants = {"a1": FLOODER, "a2": TenantId(2)}
     for name, tenant in tenants.items():
