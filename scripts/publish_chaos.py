@@ -15,6 +15,9 @@ from wgmap_chaos.lab.topology import Engine
 from wgmap_chaos.report import ledger, writing
 
 DOCS = Path(__file__).resolve().parent.parent / "docs"
+FLEET_IMAGE = (
+    "![Latency, each server's load, and subscribed hosts](../pictures/chaos-fleet.png)\n\n"
+)
 
 
 def publish(directory: Path, docs: Path = DOCS) -> None:
@@ -28,7 +31,8 @@ def publish(directory: Path, docs: Path = DOCS) -> None:
         shutil.copyfile(directory / writing.PLOT, docs / "pictures" / picture)
     if run.fleet:
         origin = f"{writing.describe_lab(run)}; {entry.minutes:.0f} minutes, commit {run.commit}."
-        text = f"\n\n{origin}\n\n{writing.fleet_markdown(entry.fleet)}\n"
+        image = FLEET_IMAGE if run.engine == Engine.EMBEDDED else ""
+        text = f"\n\n{origin}\n\n{image}{writing.fleet_markdown(entry.fleet)}\n"
         section = re.compile(rf"(?s)(<!-- fleet-{run.engine} -->).*?(<!-- /fleet-{run.engine} -->)")
         guide = docs / "internals/chaos.md"
         guide.write_text(section.sub(lambda match: match[1] + text + match[2], guide.read_text()))

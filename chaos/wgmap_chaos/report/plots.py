@@ -28,7 +28,7 @@ def over_time(history: History, path: Path) -> None:
     rows = figure.subplots(len(panels), 1, sharex=True)
     last = rows[-1]
     for draw, axes in zip(panels, rows, strict=True):
-        _faults(history, axes, named=axes is last)
+        _faults(history, axes, named=draw in (_flows, _messages))
         draw(history, axes)
     _legend(rows[0])
     last.set_xlabel("seconds since the start")
