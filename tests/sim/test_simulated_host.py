@@ -259,3 +259,18 @@ def test_overlapping_calls_each_get_an_answer_with_the_last_registrations_number
     lab.run(lab.settings.lookup_timeout_s + 1)
     assert [number_in(answer.records) for answer in answers] == [3, 3, 3, 0]
     assert answers[-1].server is None
+
+
+def test_a_server_that_was_removed_counts_as_silent_in_calls_that_name_it() -> None:
+    lab = Lab(delay=DELAY_S, agents=0)
+    alice, bob = start_pair(lab)
+    [eid] = bob.identity.eids
+    lab.remove_server(3)
+    lab.wait_until(lambda: "ms3" not in alice.incarnations | bob.incarnations, 5.0)
+    answers: list[Answer] = []
+    acknowledgements: list[Acknowledgement] = []
+    alice.look_up(lab.now, eid, done=answers.append, only="ms3")
+    bob.register(lab.now, acknowledgements.append, only="ms3")
+    lab.run(lab.settings.lookup_timeout_s + 1)
+    assert [answer.server for answer in answers] == [None]
+    assert len(acknowledgements) == 1, "another server takes the registration"

@@ -5,6 +5,7 @@ from collections import Counter
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field, replace
 from functools import cached_property
+from ipaddress import IPv6Address
 
 from wgmap import clock
 from wgmap.addresses import IPNetwork
@@ -68,6 +69,13 @@ class Environment:
     def core_settings(self) -> Settings:
         """The settings without the periodic dump of the interface, which a crowd cannot afford."""
         return replace(self.settings, poll_s=NEVER)
+
+    def address_of(self, name: str) -> IPv6Address:
+        """Return a configured server's control address, which its replacement inherits.
+
+        Raises KeyError.
+        """
+        return {server.name: server.control_address for server in self.servers}[name]
 
     def name_of(self, server: ServerInfo) -> str:
         """Return a server's configured name. The lists that hosts get from servers have none."""

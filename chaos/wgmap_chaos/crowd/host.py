@@ -139,10 +139,6 @@ class Host:
         current = [each for each in servers if each.incarnation == live.get(name_of(each.info))]
         return self._core.subscriptions.are_complete(current, max(1, len(live)))
 
-    def preferred_server(self, now: float) -> str:
-        """Return the name of the server that would get the next lookup."""
-        return self._environment.name_of(self._core.servers.order(now)[0].info)
-
     # -------------------------------------------------------------------------- what a test does
 
     def start(self, now: float, done: OnAcknowledged | None = None) -> None:
@@ -187,7 +183,8 @@ class Host:
         """Register under a new nonce, which costs a log entry, and repeat that until it is stored.
 
         The mapping stays the same, unless the host is NUMBERED or ``changes_weight``. With the name
-        of ``only`` one server, no other gets a copy. Raises KeyError if the host does not know it.
+        of ``only`` one server, no other gets a copy, unless the cluster has removed that one.
+        Raises KeyError if no server of that name is configured.
         """
         registration = self._core.registration
         self._take_number(done, only)
@@ -224,14 +221,15 @@ class Host:
             purpose: REFRESH is a plain lookup. With CONTACT the peer is notified, and each becomes
                 the other's active peer. REVALIDATE is a linearizable read; the peer is notified.
             done: Gets the answer, also after a timeout.
-            only: The name of the one server to ask. Raises KeyError if the host does not know it.
+            only: The name of the one server to ask. One that the cluster has removed is silent.
+                Raises KeyError if no server of that name is configured.
             tenant: The tenant in which to ask, if that is not the host's own.
         """
         encoder = self._core.servers.encoder
         if tenant is not None and tenant != self.identity.tenant:
             encoder = RequestEncoder(replace(self._configuration, tenant=tenant))
         nonce = self._environment.nonces.issue(now, purpose)
-        server = None if only is None else self._server_named(only)
+        server = None if only is None else self._environment.address_of(only)
         self._queries.start(now, host_prefix(eid), nonce, encoder, server, done)
         self._flush(now)
         return nonce
@@ -316,7 +314,7 @@ class Host:
         self._await_acknowledgement(done, only)
 
     def _await_acknowledgement(self, done: OnAcknowledged | None, only: str | None) -> None:
-        server = None if only is None else self._server_named(only).info.control_address
+        server = None if only is None else self._environment.address_of(only)
         self._core.registration.only = server
         if done is not None:
             self._waiting.append((self.number, done))
@@ -365,10 +363,6 @@ class Host:
         self._core.reports.set(now, report)
 
     # ----------------------------------------------------------------------- events and output
-
-    def _server_named(self, name: str) -> Server:
-        servers = self._core.servers.all
-        return {self._environment.name_of(server.info): server for server in servers}[name]
 
     def _active_s_after(self, nonce: int) -> float:
         return self.active_s if purpose_of(nonce) is Purpose.CONTACT else 0.0

@@ -6,6 +6,7 @@ call began, so each of its lookups has a table of its own, with the agent's rule
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from ipaddress import IPv6Address
 
 from wgmap.addresses import IPNetwork
 from wgmap.lisp.messages import MapReply, Record
@@ -41,7 +42,7 @@ class Queries:
         prefix: IPNetwork,
         nonce: int,
         encoder: RequestEncoder,
-        only: Server | None,
+        only: IPv6Address | None,
         done: Callable[[Answer], None] | None,
     ) -> None:
         """Start a lookup. At ``only`` one server, any reply ends it, also one without authority."""
@@ -83,12 +84,14 @@ class Queries:
         for nonce in list(self._pending):
             self.finish(now, nonce, None, ())
 
-    def _ask(self, now: float, server: Server, request: bytes, nonce: int, ends_at: float) -> None:
+    def _ask(self, now: float, only: IPv6Address, request: bytes, nonce: int, ends_at: float) -> None:
         if nonce not in self._pending:
             return
-        if now >= ends_at or server not in self._core.servers.all:
+        if now >= ends_at:
             self.finish(now, nonce, None, ())
             return
-        self._core.servers.ask(now, server, request, nonce)
+        # A host follows the cluster's list, which lacks a server while that is being replaced.
+        if server := self._core.servers.at(only):
+            self._core.servers.ask(now, server, request, nonce)
         repeat_at = min(now + REPEAT_S, ends_at)
-        self._core.context.timers.call_at(repeat_at, self._ask, server, request, nonce, ends_at)
+        self._core.context.timers.call_at(repeat_at, self._ask, only, request, nonce, ends_at)
