@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from wgmap.addresses import IPAddress, IPNetwork, host_prefix
 from wgmap.identifiers import TenantId
-from wgmap.lisp.codec import TYPE_MAP_NOTIFY, decode, encode
+from wgmap.lisp.codec import decode, encode
 from wgmap.lisp.messages import (
     Authentication,
     Eid,
@@ -27,18 +27,15 @@ from wgmap.lisp.messages import (
 from wgmap.protocol import nat_probe
 from wgmap.protocol.nat_probe import Proof
 from wgmap.wg.keys import PublicKey
-from wgmap_agent.core.schedule import BoundedDict
 
 TTL_MINUTES = 60
 NONCE = slice(4, 12)  # the same in all messages that we use (RFC 9301, sections 5.2 to 5.7)
-_MAX_CACHED_ACKS = 256
 
 
 class Notification(NamedTuple):
     """An unsolicited Map-Notify."""
 
     ack: bytes  # the transport must send this back to the server
-    records: Sequence[Record]  # empty if the same content was received before
 
 
 class LispClient:
@@ -55,7 +52,6 @@ class LispClient:
         self._address = address
         self._nonces = nonces
         self._max_register_nonce = max_register_nonce
-        self._acks = BoundedDict[bytes, bytes](_MAX_CACHED_ACKS)  # by the message without its nonce
 
     def register(
         self,
@@ -81,23 +77,10 @@ class LispClient:
 
     def receive(self, data: bytes) -> Notification | MapReply | MapNotify | None:
         """Interpret a server's datagram; None for other message types. Raises CodecError."""
-        is_notification = int.from_bytes(data[NONCE]) > self._max_register_nonce
-        if is_notification and message_type(data) == TYPE_MAP_NOTIFY:
-            return self._acknowledge(data)
         message = decode(data)
+        if isinstance(message, MapNotify) and message.nonce > self._max_register_nonce:
+            return Notification(encode(MapNotifyAck(message.nonce, message.records)))
         return message if isinstance(message, MapReply | MapNotify) else None
-
-    def _acknowledge(self, data: bytes) -> Notification:
-        # Every server sends the same content, and repeats it until it is acknowledged. A fleet that
-        # decoded each copy would fall behind, get more copies for it, and never catch up.
-        content = data[: NONCE.start] + data[NONCE.stop :]
-        if ack := self._acks.get(content):
-            return Notification(ack[: NONCE.start] + data[NONCE] + ack[NONCE.stop :], ())
-        message = decode(data)
-        assert isinstance(message, MapNotify), "the caller checked the type"
-        ack = encode(MapNotifyAck(message.nonce, message.records))
-        self._acks[content] = ack
-        return Notification(ack, message.records)
 
 
 class Probe:

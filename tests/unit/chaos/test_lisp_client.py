@@ -6,7 +6,6 @@ import pytest
 
 from wgmap.lisp.codec import decode, encode
 from wgmap.lisp.messages import Eid, Locator, MapNotify, MapNotifyAck, Record
-from wgmap_chaos.crowd.events import number_in
 from wgmap_chaos.workloads.lisp import LispClient, Notification
 
 MAX_NUMBER = 65535  # of a registration
@@ -27,14 +26,10 @@ def test_a_map_notify_with_any_other_nonce_is_an_unsolicited_notification(nonce:
     assert isinstance(client().receive(encode(MapNotify(nonce, ()))), Notification)
 
 
-def test_every_notification_is_acknowledged_and_only_a_new_content_is_recorded() -> None:
-    lisp = client()
-    recorded = []
-    for nonce, number in enumerate((7, 7, 8, 7, 8), MAX_NUMBER + 1):
-        locator = Locator(ip_address("192.0.2.11"), number, bytes(32))
-        records = (Record(Eid(ip_network("10.66.128.4/32")), (locator,), 60),)
-        notification = lisp.receive(encode(MapNotify(nonce, records)))
-        assert isinstance(notification, Notification)
-        assert decode(notification.ack) == MapNotifyAck(nonce, records)
-        recorded.append(number_in(notification.records))
-    assert recorded == [7, 0, 8, 0, 0]
+def test_a_notifications_acknowledgement_has_its_nonce_and_its_records() -> None:
+    nonce = MAX_NUMBER + 1
+    locator = Locator(ip_address("192.0.2.11"), 7, bytes(32))
+    records = (Record(Eid(ip_network("10.66.128.4/32")), (locator,), 60),)
+    notification = client().receive(encode(MapNotify(nonce, records)))
+    assert isinstance(notification, Notification)
+    assert decode(notification.ack) == MapNotifyAck(nonce, records)
