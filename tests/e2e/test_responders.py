@@ -106,4 +106,5 @@ def test_each_responder_serves_its_tenants_and_restarts_alone(isp: Lab) -> None:
     isp.wgmap("peer", "set", "shop", "--tenant=acme", *changes)
     assert reaches(blue_office, MOVED_SHOP)
     assert reaches(shop, OFFICE)
-    assert not isp.run(office.netns, "wg", "show", office.data_interface, "peers").split()
+    list_peers = partial(isp.run, office.netns, "wg", "show", office.data_interface, "peers")
+    wait_until(lambda: not list_peers().split(), "the former tenant's host drops it")
