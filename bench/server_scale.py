@@ -78,11 +78,27 @@ def measure_moves(crowd: Remote[Population], size: int, seconds: float) -> Itera
     yield Sample(case, "99th percentile", quantile(latencies, 0.99), "ms")
 
 
-def measure_model(run: Run, crowd: Remote[Population], size: int) -> Iterator[Sample]:
+def measure_queue(
+    crowd: Remote[Population], case: str, start: int, stop: int, pids: Pids
+) -> list[Sample]:
+    """Start a slice of the agents from a queue; return their rate, and then the processes' loads.
+
+    If the simulated agents are the busiest process, the rate is theirs and not the server's.
+    """
+    meter = Meter({name: [pid] for name, pid in pids.items()} | {"simulated agents": [crowd.pid]})
+    rate = crowd.call(Population.boot_in_queue, start, stop)
+    loads = [
+        Sample(case, f"{name} load", meter.cpu_percent(name), "% of a core")
+        for name in meter.groups
+    ]
+    return [Sample(case, "rate", rate, "per second"), *loads]
+
+
+def measure_model(run: Run, crowd: Remote[Population], size: int, pids: Pids) -> Iterator[Sample]:
     """Measure the rate of queued agent starts, and yield the model's time for all to register."""
-    rate = crowd.call(Population.boot_in_queue, 0, run.size(QUEUED, short=size))
-    yield Sample("queue", "rate", rate, "per second")
-    yield Sample("model", "all registered", sizing.return_s(size, rate), "s")
+    rate, *loads = measure_queue(crowd, "queue", 0, run.size(QUEUED, short=size), pids)
+    yield from (rate, *loads)
+    yield Sample("model", "all registered", sizing.return_s(size, rate.value), "s")
 
 
 def describe_return(case: str, course: Return, pids: Pids) -> Iterator[Sample]:
@@ -119,7 +135,7 @@ def measure_tunnels(run: Run) -> Iterator[Sample]:
         yield from _beside_a_flow(lab, HOSTS_START, partial(start_hosts, crowd))
         yield from measure_idle(crowd, size, _lab_pids(lab), run.size(30.0, short=0.3))
         yield from measure_moves(crowd, size, move_s)
-        yield from measure_model(run, crowd, size)
+        yield from measure_model(run, crowd, size, _lab_pids(lab))
         asyncio.run(_save_endpoints(lab, size))
         yield from _beside_a_flow(lab, SERVER_RETURNS, partial(_reboot, run, lab, crowd))
         enrol(crowd, server.admin_socket, largest)
@@ -134,10 +150,9 @@ def measure_sizing(run: Run) -> Iterator[Sample]:
         started = 0
         for size in run.size((sizing.SMALL_RUN, sizing.LARGE_RUN), short=(10, 30)):
             enrol(crowd, server.admin_socket, size)
-            rate = crowd.call(Population.boot_in_queue, started, size)
+            yield from measure_queue(crowd, f"queue/{size:,} agents", started, size, _lab_pids(lab))
             started = size
             crowd.call(Population.settle)
-            yield Sample(f"queue/{size:,} agents", "rate", rate, "per second")
             yield from measure_idle(crowd, size, _lab_pids(lab), run.size(20.0, short=0.3))
 
 
@@ -222,7 +237,7 @@ def measure_peers(run: Run) -> Iterator[Sample]:
         with server.running() as supervisor:
             yield from _start_twice(run, server, supervisor, crowd, size)
             yield from measure_idle(crowd, size, child_pids(supervisor), run.size(10.0, short=0.3))
-            yield from measure_model(run, crowd, size)
+            yield from measure_model(run, crowd, size, child_pids(supervisor))
         crowd.call(Population.skip_outage)
         with server.running() as supervisor:
             course = crowd.call(Population.watch_return, RETURN_TIMEOUT_S)

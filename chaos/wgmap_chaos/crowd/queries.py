@@ -84,7 +84,9 @@ class Queries:
         for nonce in list(self._pending):
             self.finish(now, nonce, None, ())
 
-    def _ask(self, now: float, only: IPv6Address, request: bytes, nonce: int, ends_at: float) -> None:
+    def _ask(
+        self, now: float, only: IPv6Address, request: bytes, nonce: int, ends_at: float
+    ) -> None:
         if nonce not in self._pending:
             return
         if now >= ends_at:
