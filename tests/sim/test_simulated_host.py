@@ -274,3 +274,17 @@ def test_a_server_that_was_removed_counts_as_silent_in_calls_that_name_it() -> N
     lab.run(lab.settings.lookup_timeout_s + 1)
     assert [answer.server for answer in answers] == [None]
     assert len(acknowledgements) == 1, "another server takes the registration"
+
+
+def test_a_host_of_a_crowd_that_is_behind_repeats_nothing_while_it_reads() -> None:
+    lab = Lab(delay=DELAY_S, agents=0)
+    crowd = SimulatedCrowd(lab)
+    host = crowd.add(1, *underlay_of(0))
+    host.start(lab.now)
+    lab.run(5.0)
+    host.look_up(lab.now, IPv4Address("10.66.9.1"), Purpose.CONTACT)
+    counters = crowd.environment.counters
+    sent = counters["messages"]
+    # The crowd reads a keepalive late, and the answer is still behind that in its socket.
+    host.on_tunnel_datagram(lab.now + 0.5, lab.servers[0].info.control_address, b"")
+    assert counters["messages"] == sent

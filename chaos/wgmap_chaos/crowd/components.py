@@ -36,17 +36,19 @@ from wgmap_agent.core.control.subscriptions import WANTED_SERVERS, Subscriptions
 from wgmap_agent.core.events import ClusterRestarted, CoreEvent, Reconnected
 from wgmap_agent.core.schedule import MAX_DOUBLINGS
 from wgmap_agent.core.types import Attachment, Identity, Saved, ServerInfo
-from wgmap_chaos.crowd.environment import Environment
+from wgmap_chaos.crowd.environment import Environment, HostTimers
 
 
 class Components:
     """The state of one run of a host's agent. Only ``saved`` outlives the run."""
 
     def __init__(self, environment: Environment, identity: Identity, saved: Saved) -> None:
+        self.timers = HostTimers()
         context = Context(
             environment.core_settings,
             environment.rng,
             environment.epoch,
+            timers=self.timers,
             counters=environment.counters,
         )
         attachment = Attachment()

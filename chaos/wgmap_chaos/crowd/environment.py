@@ -34,6 +34,21 @@ class SharedTimers(Timers):
         self.on_set(at)
 
 
+class HostTimers(Timers):
+    """The timers of one host, of which those without a delay can overtake overdue ones."""
+
+    def run_immediate(self, now: float) -> bool:
+        """Run a timer that is set for exactly ``now``, and return whether there was one."""
+        if self.deadline() > now:
+            return False
+        for (callback, arguments), at in self._due.items():
+            if at == now:
+                self.cancel(callback, *arguments)
+                callback(now, *arguments)
+                return True
+        return False
+
+
 @dataclass(kw_only=True)
 class Environment:
     """What all hosts of a crowd share. Its creator may choose the first group of fields."""

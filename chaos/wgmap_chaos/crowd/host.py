@@ -1,8 +1,8 @@
 """One simulated host: the messages that an agent sends to the map servers, and when. No I/O.
 
 A ``Host`` does for the agent's ``components`` what ``Agent`` and the host layer do in a real one.
-After each input it dispatches their events, runs their due timers, and passes their output to an
-``Interface``. ``tests/sim/test_simulated_host.py`` compares it with whole agents.
+After each input it dispatches their events, and passes their output to an ``Interface``.
+``tests/sim/test_simulated_host.py`` compares it with whole agents.
 """
 
 from collections.abc import Callable, Mapping
@@ -156,7 +156,7 @@ class Host:
         if not self.is_running:
             return
         self.is_running = False
-        self._environment.timers.cancel(self._flush)
+        self._environment.timers.cancel(self._on_timer)
         self._interface.close()
         self._waiting.clear()
         self._queries.give_up(now)
@@ -388,15 +388,25 @@ class Host:
             case _:
                 self._core.dispatch(now, event)
 
+    def _on_timer(self, now: float) -> None:
+        while self._core.timers.run_next(now):
+            self._dispatch(now)
+        self._flush(now)
+
     def _flush(self, now: float) -> None:
-        """Dispatch the events, run the timers that are due, and carry out what they ask for."""
+        """Dispatch the events, and carry out what they ask for.
+
+        Overdue timers are left to ``_on_timer``, which the crowd calls only when it has read all
+        datagrams. Otherwise a crowd that has fallen behind would repeat requests whose answers wait
+        in its own socket, get more answers for that, and never catch up.
+        """
         assert self.is_running, f"{self.identity.name} is switched off"
         context = self._core.context
         self._apply_assignments(now)
         self._dispatch(now)
-        while context.timers.run_next(now):
+        while self._core.timers.run_immediate(now):
             self._dispatch(now)
-        self._environment.timers.call_at(context.timers.deadline(), self._flush)
+        self._environment.timers.call_at(context.timers.deadline(), self._on_timer)
         self._interface.configure(now, self._core.servers)
         if context.effects.wake:
             context.effects.wake.clear()
