@@ -149,7 +149,7 @@ class Host:
         self._report(now)
         self._take_number(done)
         self._discover(now)
-        self._flush(now)
+        self._on_timer(now)  # New components set their first timers to the time 0.
 
     def stop(self, now: float) -> None:
         """Switch the host off. Its lookups end unanswered, and it keeps what an agent saves."""
