@@ -77,7 +77,7 @@ class Plan(NamedTuple):
         """Return the hosts that watch the responders, at least one for each that has a tenant."""
         return [
             recorded_crowd.identity(
-                f"w{number}", Member(FIRST_WITNESS + number), FIRST_WITNESS_EID, tenant
+                f"witness{number}", Member(FIRST_WITNESS + number), FIRST_WITNESS_EID, tenant
             )
             for number, tenant in enumerate(self.tenants[: self.responders + 1])
         ]

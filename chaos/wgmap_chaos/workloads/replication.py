@@ -20,6 +20,11 @@ TENANT = {"name": "writes", "max_peers": 500_000}
 MAX_PENDING = 32  # a write to a paused server blocks a thread
 
 
+def peer_name(number: int) -> str:
+    """Return the name of a written peer. The checkers need names to be unique across tenants."""
+    return f"w{number}"
+
+
 class Writes:
     """Enrols and revokes new peers, and never retries, so every reported outcome is checked."""
 
@@ -46,7 +51,7 @@ class Writes:
         self._stopped.set()
 
     async def _write(self, number: int) -> None:
-        name = f"w{number}"
+        name = peer_name(number)
         peer = {
             "name": name,
             "tenant": TENANT["name"],

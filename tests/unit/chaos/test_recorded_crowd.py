@@ -9,7 +9,7 @@ from wgmap_chaos.crowd.events import Answer, Notification
 from wgmap_chaos.crowd.host import Host
 from wgmap_chaos.crowd.identity import Identity
 from wgmap_chaos.history.records import Call
-from wgmap_chaos.workloads import probes
+from wgmap_chaos.workloads import probes, replication
 from wgmap_chaos.workloads.census import LIVE_S, Tally
 from wgmap_chaos.workloads.fleet import Plan
 from wgmap_chaos.workloads.recorded_crowd import NotificationRecorder
@@ -55,6 +55,12 @@ def test_hosts_share_eids_across_tenants_but_no_name_key_or_underlay_address() -
     assert len(set(owned)) == len(owned)
     assert len({(host.tenant, host.eids) for host in hosts}) == len(hosts)
     assert PLAN.client(0).eids == PLAN.client(1).eids
+
+
+def test_no_host_has_the_name_of_a_peer_that_the_writes_enrol_and_revoke() -> None:
+    hosts = [*map(PLAN.client, range(PLAN.clients)), *PLAN.witnesses(), *probes.identities()]
+    written = set(map(replication.peer_name, range(len(hosts))))
+    assert written.isdisjoint(host.name for host in hosts)
 
 
 def test_each_responder_has_a_witness() -> None:
