@@ -51,7 +51,7 @@ class HostTimers(Timers):
 
 @dataclass(kw_only=True)
 class Environment:
-    """What all hosts of a crowd share. Its creator may choose the first group of fields."""
+    """The shared state of a crowd's hosts. Its creator may choose the first group of fields."""
 
     settings: Settings = field(default_factory=Settings)  # of the agents
     # For searches while no server answers. A host also learns it from the list of servers.

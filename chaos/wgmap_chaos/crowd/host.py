@@ -44,7 +44,7 @@ class Interface(Protocol):
     """A host's control tunnels and its data port. It calls the host's methods for input."""
 
     def configure(self, now: float, servers: Servers, /) -> None:
-        """Have a tunnel to just these servers. Reset one whose ``Server.resets`` has changed."""
+        """Add and remove tunnels to match the servers; reset those with a new ``resets``."""
 
     def send(self, now: float, server: IPv6Address, datagram: bytes, /) -> None:
         """Send a datagram to the LISP port of a server, through its tunnel."""

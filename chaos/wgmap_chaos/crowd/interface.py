@@ -43,7 +43,7 @@ class Tunnels:
             self._add_peer(info)
 
     def configure(self, now: float, servers: Servers) -> None:
-        """Have a tunnel to just these servers. Reset one whose ``Server.resets`` has changed."""
+        """Add and remove tunnels to match the servers; reset those with a new ``resets``."""
         wanted = [(server, server.endpoint, server.resets) for server in servers.all]
         if wanted == self._applied:
             return

@@ -44,7 +44,7 @@ class Burden:
 
 @dataclass(frozen=True, slots=True)
 class FleetRound:
-    """What one round of faults did to a fleet. Times are in seconds; None if not observed."""
+    """A fleet's figures for one round of faults. Times are in seconds; None if not observed."""
 
     number: int
     fault: str

@@ -269,7 +269,7 @@ class Responder(ServerHost):
         return self._log.has_quorum and not self.is_cut_off
 
     def on_request(self, process: Process, request: ToReplica) -> None:
-        """Do what the replica does with a responder's message."""
+        """Handle a responder's message in place of the replica."""
         if isinstance(request, ResponderNote):
             self.heard.add(request.heard, self.world.now)
         elif isinstance(request, Barrier):
