@@ -1,7 +1,7 @@
 """Put the picture and the figures of a chaos run into the guide: publish_chaos.py DIRECTORY...
 
-The guide shows the picture of a run on the embedded log, of the plain scenario and of a fleet. It
-also has a fleet's tables for each engine.
+The guide shows two runs on the embedded log: the plain scenario's picture, and a fleet's picture
+and tables.
 """
 
 import re
@@ -21,19 +21,19 @@ FLEET_IMAGE = (
 
 
 def publish(directory: Path, docs: Path = DOCS) -> None:
-    """Publish the run whose report is in a directory; raises ConfigError unless it has held."""
+    """Publish the run in a directory; raises ConfigError unless it held on the embedded log."""
     [entry] = ledger.read([directory / ledger.NAME])
     run = entry.run
     if any(result.word != Verdict.HELD for result in entry.results):
         raise ConfigError(f"{directory}: this run has not held; see its report")
-    if run.engine == Engine.EMBEDDED:
-        picture = "chaos-fleet.png" if run.fleet else "chaos.png"
-        shutil.copyfile(directory / writing.PLOT, docs / "pictures" / picture)
+    if run.engine != Engine.EMBEDDED:
+        raise ConfigError(f"{directory}: the guide shows only runs on the embedded log")
+    picture = "chaos-fleet.png" if run.fleet else "chaos.png"
+    shutil.copyfile(directory / writing.PLOT, docs / "pictures" / picture)
     if run.fleet:
         origin = f"{writing.describe_lab(run)}; {entry.minutes:.0f} minutes, commit {run.commit}."
-        image = FLEET_IMAGE if run.engine == Engine.EMBEDDED else ""
-        text = f"\n\n{origin}\n\n{image}{writing.fleet_markdown(entry.fleet)}\n"
-        section = re.compile(rf"(?s)(<!-- fleet-{run.engine} -->).*?(<!-- /fleet-{run.engine} -->)")
+        text = f"\n\n{origin}\n\n{FLEET_IMAGE}{writing.fleet_markdown(entry.fleet)}\n"
+        section = re.compile(r"(?s)(<!-- fleet -->).*?(<!-- /fleet -->)")
         guide = docs / "internals/chaos.md"
         guide.write_text(section.sub(lambda match: match[1] + text + match[2], guide.read_text()))
 

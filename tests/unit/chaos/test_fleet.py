@@ -167,7 +167,7 @@ def test_page_summary_and_entry_have_the_fleets_figures(played: History, tmp_pat
     assert list(entry.fleet) == fleet.rounds(played)
 
 
-def test_only_a_run_that_held_is_published_and_only_in_its_engines_place(
+def test_only_a_run_that_held_is_published_and_the_rest_of_the_guide_stays(
     played: History, tmp_path: Path
 ) -> None:
     guide = tmp_path / "internals/chaos.md"
@@ -181,7 +181,7 @@ def test_only_a_run_that_held_is_published_and_only_in_its_engines_place(
         publish_chaos.publish(tmp_path, tmp_path)
     ledger.write(tmp_path / ledger.NAME, ledger.entry(played, [Result("health", 1, "samples")]))
     publish_chaos.publish(tmp_path, tmp_path)
-    embedded, rest = guide.read_text().split("<!-- /fleet-embedded -->")
-    assert "| 1: a fault (ms3) | 3.00 s | 50 % | 30 s |" in embedded
+    published, rest = guide.read_text().split("<!-- /fleet -->")
+    assert "| 1: a fault (ms3) | 3.00 s | 50 % | 30 s |" in published
     assert before.endswith(rest)
     assert (tmp_path / "pictures/chaos-fleet.png").read_text() == "a picture"
