@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 
 from wgmap.limits.token_bucket import Rate
+from wgmap_agent.core.hosting import STANDALONE, Hosting
 
 
 @dataclass(frozen=True, slots=True)
@@ -11,6 +12,8 @@ class Settings:
 
     Those marked (config) come from the configuration file. Only tests change the others.
     """
+
+    hosting: Hosting = STANDALONE  # from the program that runs the service
 
     # Early packets. They have no forward secrecy against the theft of a data key, so they can be
     # switched off, and their number is limited.

@@ -1,8 +1,9 @@
-"""The agent's process: the service with its control socket, metrics and signal handlers."""
+"""The agent's process: one service, with metrics, signal handlers and garbage collection."""
 
 import asyncio
 import signal
 from contextlib import AsyncExitStack, closing, suppress
+from functools import partial
 from pathlib import Path
 
 from wgmap.clock import now
@@ -14,8 +15,8 @@ from wgmap.net.tun import Tun
 from wgmap.wg import probe
 from wgmap_agent.config import load
 from wgmap_agent.core.problems import Problems
-from wgmap_agent.daemon.control_socket import ControlSocket
 from wgmap_agent.daemon.service import RETRY_S, Service
+from wgmap_agent.daemon.serving import serve
 from wgmap_agent.daemon.warm_up import warm_up
 from wgmap_agent.gateway import service as gateway
 from wgmap_agent.host import control_client, desired
@@ -32,26 +33,15 @@ async def run(path: Path) -> None:
     """
     warm_up()
     service = Service(path)
+    asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, service.reload)
     async with AsyncExitStack() as stack:
-        control_socket = ControlSocket(service)
-        await control_socket.start()
-        stack.push_async_callback(control_socket.close)
-        stack.callback(service.store.close)
-        asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, service.reload)
         with on_shutdown_signal(service.stop):
-            async with asyncio.TaskGroup() as tasks:
-                background = [
-                    tasks.create_task(_start_metrics(service, stack)),
-                    tasks.create_task(service.run_housekeeping()),
-                    tasks.create_task(service.gateway.run()),
-                    tasks.create_task(service.exit_chooser.follow()),
-                    tasks.create_task(collector.collect(full_every=FULL_GC_EVERY)),
-                    tasks.create_task(collector.trim()),
-                ]
-                await service.run()
-                await service.gateway.repair_before_stop()
-                for task in background:
-                    task.cancel()
+            await serve(
+                service,
+                partial(_start_metrics, service, stack),
+                partial(collector.collect, full_every=FULL_GC_EVERY),
+                collector.trim,
+            )
         notify("STOPPING=1")
 
 

@@ -1,0 +1,29 @@
+"""How an agent's service is run: as a process on a host, or as a tenant of a shared gateway.
+
+These settings are no part of the configuration file. The program that runs the service chooses
+them, and each component reads the one that concerns it.
+"""
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, slots=True)
+class Hosting:
+    """What a service's surroundings do for it. The defaults are those of ``wgmap-agent run``."""
+
+    # The machine's VRRP decides which member of the group is the holder, and the service hears
+    # of that through ``Service.follow_machine``. Otherwise the members and the servers decide.
+    machine_decides_role: bool = False
+    # The shortest time between two checks of what only another program could have changed: links,
+    # rules, sysctls, and WireGuard's keys and peers. With 0, each check has its own interval.
+    min_audit_interval_s: float = 0.0
+    # Another stateful firewall may filter the control interface. Its conntrack entries then need
+    # an empty datagram now and then.
+    has_other_firewall: bool = True
+
+    def audit_interval_s(self, usual_s: float) -> float:
+        """Return the seconds between two checks against other programs, given the usual ones."""
+        return max(usual_s, self.min_audit_interval_s)
+
+
+STANDALONE = Hosting()
