@@ -33,7 +33,10 @@ class Api:
         self._etag = ""
 
     def new_list(self) -> TenantList | None:
-        """Return the list of tenants, or None if it is the one that was returned last."""
+        """Return the list of tenants or its changes, for ``ListCopy.apply``; None without news.
+
+        The caller must apply each answer before it asks again.
+        """
         path = tenants_path(self._config.gateway, self._config.seat)
         answer = self._client.get_if_changed(path, self._etag, TIMEOUT_S)
         if answer is None:

@@ -5,8 +5,9 @@ A counter that was lost is recreated with another epoch, so that readers can tel
 """
 
 import secrets
+import threading
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from fractions import Fraction
 
 from wgmap.net import link_routes
@@ -36,7 +37,13 @@ NotesByLink = dict[str, Note]  # by the name of a tenant's link
 
 
 class MachineTable(Rules):
-    """The machine's nftables table, which ``fit`` reconciles. Methods block; raise NetworkError."""
+    """The machine's nftables table. Its methods raise NetworkError.
+
+    Call ``fit`` once with all tenants, then ``change`` for each change of the list, and ``repair``
+    every few seconds and from ``keep``. All methods block, and wait for each other. With thousands
+    of tenants a repair takes seconds, so call every method in a thread, never in the event loop.
+    After an error the table remembers what was asked, and the next ``repair`` completes it.
+    """
 
     # The supervisor's event loop waits for nft, and failovers with it. It repeats a failed ``fit``.
     _timeouts_s = (3.0, 3.0)
@@ -46,13 +53,39 @@ class MachineTable(Rules):
         super().__init__(NAME, MODULES)
         self._initial_state = ""  # declarations that are written with the rules, but not compared
         self._linked: list[Tenant] = []  # the tenants that may have WireGuard sessions
+        self._lock = threading.RLock()
+        self._machine: Machine | None = None
+        self._tenants: dict[int, Tenant] = {}  # by slot
 
     def fit(self, machine: Machine, tenants: Iterable[Tenant]) -> dict[str, TenantBytes]:
         """Make the nftables table serve exactly these tenants; return removed ones' last counters.
 
-        It writes only if something differs. Call it before a tenant's link is made, and every few
-        seconds to follow the machine's networks. The caller enables IPv4 forwarding.
+        It writes only what differs. The caller enables IPv4 forwarding.
         """
+        with self._lock:
+            self._tenants = {tenant.slot: tenant for tenant in tenants}
+            return self.repair(machine)
+
+    def change(self, tenants: Mapping[int, Tenant | None]) -> dict[str, TenantBytes]:
+        """Give each of some slots a tenant, or none; return the removed tenants' last counters.
+
+        Call it after a former tenant's link is gone, and before a new tenant's link is made.
+        """
+        with self._lock:
+            merged = {**self._tenants, **tenants}
+            self._tenants = {slot: tenant for slot, tenant in merged.items() if tenant}
+            return self.repair()
+
+    def repair(self, machine: Machine | None = None) -> dict[str, TenantBytes]:
+        """Undo other programs' changes, and follow the machine's networks and a new ``machine``.
+
+        Returns the last counters of removed tenants, by ID. It does nothing before ``fit``.
+        """
+        with self._lock:
+            self._machine = machine or self._machine
+            return self._write(self._machine, self._tenants.values()) if self._machine else {}
+
+    def _write(self, machine: Machine, tenants: Iterable[Tenant]) -> dict[str, TenantBytes]:
         found = self.read_counters()
         counters = {
             tenant: found.get(tenant.id, TenantBytes(epoch=secrets.token_hex(8)))
@@ -81,7 +114,9 @@ class MachineTable(Rules):
     def read_counters(self) -> dict[str, TenantBytes]:
         """Return each tenant's traffic counters, in bytes of whole IP packets, by tenant ID."""
         values = defaultdict[tuple[str, str], dict[str, int]](dict)
-        for name, value in nftrules.read_bytes(self._reader, NAME).items():
+        with self._lock:
+            named = nftrules.read_bytes(self._reader, NAME)
+        for name, value in named.items():
             match name.split("/"):
                 case [counter, tenant_id, epoch] if counter in COUNTERS:
                     values[tenant_id, epoch][counter] = value
@@ -96,7 +131,8 @@ class MachineTable(Rules):
 
         All tenants share the table's few samples, so some may be missing.
         """
-        samples = drops.read_samples(self._reader, NAME, [drops.TOO_MANY_CONNECTIONS])
+        with self._lock:
+            samples = drops.read_samples(self._reader, NAME, [drops.TOO_MANY_CONNECTIONS])
         return {
             sample.interface: Note(
                 f"new connections to {sample.destination} are dropped, because {_QUOTA_WHY}",

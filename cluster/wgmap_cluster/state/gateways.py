@@ -13,11 +13,11 @@ from msgspec.structs import replace
 from wgmap.identifiers import PeerNumber
 from wgmap.protocol.shared_gateways import (
     LINK_NETWORK,
+    LOW_SLOTS,
     REPORT_INTERVAL_S,
     SEATS,
     SIGNED_GROUP,
     SILENCE_S,
-    SLOTS,
     ports_of,
 )
 from wgmap_cluster.state import commands, groups, life_cycle, peers, placements
@@ -165,7 +165,7 @@ def _check_same_signer(
 def _next_slot(state: State, gateway: Gateway) -> int:
     """Return a shared gateway's next free slot, round robin, so that UDP ports are reused late."""
     taken = state.slots_of(gateway.name)
-    slots = ((gateway.last_slot + step) % SLOTS for step in range(1, SLOTS + 1))
+    slots = ((gateway.last_slot + step) % LOW_SLOTS for step in range(1, LOW_SLOTS + 1))
     return next(slot for slot in slots if slot not in taken)
 
 

@@ -24,10 +24,15 @@ from wgmap.protocol.usage_schedule import SAMPLE_S
 from wgmap.wg.keys import PrivateKey, PublicKey
 
 SEATS = (1, 2)
-SLOTS = 1000
-FIRST_PORT = 20_000
+SLOTS = 5000
+LOW_SLOTS = 1000  # Release 0.3 has only the slots below this number.
 PORTS_PER_SLOT = 3
-LAST_PORT = FIRST_PORT + PORTS_PER_SLOT * SLOTS - 1
+# Devices' files name the ports of the low slots, and the exit's NAT has all ports from 32768 on.
+# The high slots do not fit in between, so their ports lie below.
+LOW_SLOT_PORTS = range(20_000, 20_000 + PORTS_PER_SLOT * LOW_SLOTS)
+HIGH_SLOT_PORTS = range(8000, 8000 + PORTS_PER_SLOT * (SLOTS - LOW_SLOTS))
+FIRST_PORT = HIGH_SLOT_PORTS[0]  # The two ranges are adjacent, so a firewall needs one rule.
+LAST_PORT = LOW_SLOT_PORTS[-1]
 LINK_NETWORK = "198.18.0.0/15"  # of the links between a machine and its tenants
 REPORT_INTERVAL_S = SAMPLE_S  # A machine also reports soon after each change.
 SILENCE_S = 120.0  # without a report; then the machine counts as gone
@@ -50,7 +55,10 @@ class Ports(NamedTuple):
 
 def ports_of(slot: int) -> Ports:
     """Return the three UDP ports of the tenant that has this slot number on a shared gateway."""
-    first = FIRST_PORT + PORTS_PER_SLOT * slot
+    if slot < LOW_SLOTS:
+        first = LOW_SLOT_PORTS[PORTS_PER_SLOT * slot]
+    else:
+        first = HIGH_SLOT_PORTS[PORTS_PER_SLOT * (slot - LOW_SLOTS)]
     return Ports(first, first + 1, first + 2)
 
 
@@ -128,13 +136,20 @@ class ListedTenant(Struct, frozen=True, omit_defaults=True):
 
 
 class TenantList(Struct, frozen=True, omit_defaults=True):
-    """A gateway and all tenants that it must serve. Only a server with a quorum sends it."""
+    """A gateway and the tenants that it must serve. Only a server with a quorum sends it.
+
+    It is the whole list, unless it has ``since``. Then it has only the *changes* after the list
+    with that cursor: the new and changed ``tenants``, and the slots that were ``vacated``.
+    """
 
     name: str
     address: str  # the floating one, IPv4
     key: str  # the public half of the machines' secret
     tenants: tuple[ListedTenant, ...]  # in the order of their slots, without the suspended ones
     is_large: bool = False  # the cluster, for ``UsageSchedule``; release 0.3 lacks and ignores it
+    cursor: str = ""  # names this state of the list; a server of release 0.3 sends none
+    since: str = ""
+    vacated: OccupiedSlots = ()
 
     @property
     def slots(self) -> tuple[int, ...]:
