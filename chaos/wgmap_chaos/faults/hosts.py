@@ -114,7 +114,11 @@ async def reload_firewall(lab: Lab, name: str) -> AsyncIterator[Effect]:
 
 @asynccontextmanager
 async def strict_firewall(lab: Lab, name: str) -> AsyncIterator[Effect]:
-    """Drop all unsolicited UDP that reaches an agent's host on the underlay."""
+    """Drop all unsolicited UDP that reaches an agent's host on the underlay.
+
+    The agent must be no gateway. Conntrack does not track a gateway's packets to its devices, so
+    this firewall would drop all their answers.
+    """
     agent = lab.agent(name)
     udp = f'iifname "{agent.underlay_port}" meta l4proto udp'
     rules = f"{udp} ct state established counter accept; {udp} drop"
@@ -287,7 +291,7 @@ KINDS = (
     FaultType(
         "an agent's firewall is strict",
         "agents",
-        against(victims.any_agent, strict_firewall),
+        against(victims.any_host, strict_firewall),
         servers=1,
         agents=2,
         also="underlay",

@@ -47,6 +47,11 @@ async def any_agent(lab: Lab, rng: Random) -> str:
     return rng.choice(lab.agent_names)
 
 
+async def any_host(lab: Lab, rng: Random) -> str:
+    """Choose an agent at random that is no gateway."""
+    return rng.choice(_without_gateways(lab, lab.agent_names))
+
+
 async def unsigned_agent(lab: Lab, rng: Random) -> str:
     """Choose an agent of the default tenant at random."""
     return rng.choice(lab.agents_of(DEFAULT_TENANT))
@@ -54,11 +59,15 @@ async def unsigned_agent(lab: Lab, rng: Random) -> str:
 
 async def two_hosts(lab: Lab, rng: Random) -> list[str]:
     """Choose two agents of the default tenant at random that are no gateways."""
-    plan = lab.plan
-    members = {agent.name for agent in plan.agents if plan.is_member(agent)}
-    return rng.sample([name for name in lab.agents_of(DEFAULT_TENANT) if name not in members], 2)
+    return rng.sample(_without_gateways(lab, lab.agents_of(DEFAULT_TENANT)), 2)
 
 
 async def flow_ends(lab: Lab, rng: Random) -> list[str]:
     """Choose the two ends of the first data flow, in random order."""
     return rng.sample(lab.agent_names[:2], 2)
+
+
+def _without_gateways(lab: Lab, names: list[str]) -> list[str]:
+    plan = lab.plan
+    members = {agent.name for agent in plan.agents if plan.is_member(agent)}
+    return [name for name in names if name not in members]
