@@ -32,7 +32,6 @@ from wgmap_agent.cli import formatting
 from wgmap_agent.cli.help import EXAMPLES, SECTIONS
 from wgmap_agent.host import control_client
 from wgmap_agent.host.control_client import Json
-from wgmap_agent.shared_gateway.launcher import PROGRAMS
 
 SOCKET_OPTION = global_option(
     "--socket", type=PATH, help=f"Control socket of the agent. Default: {paths.SOCKET}."
@@ -396,18 +395,17 @@ def _show_tenants(directory: Path, *, check: bool) -> ExitCode:
     return ExitCode.FAILED if check and not machine.is_healthy else ExitCode.OK
 
 
-@program.command("run-tenant", hidden=True)
-@click.argument("slot", type=int, help="The tenant's slot.")
-@click.argument("name", metavar="PROGRAM", type=click.Choice(PROGRAMS), help="agent or resolver.")
+@program.command("run-worker", hidden=True)
+@click.argument("name", help="The worker's first and last slot, such as 0-99, or its only one.")
 @tenants_dir_option
-def run_tenant(slot: int, name: str, directory: Path) -> None:
-    """Run a program of one tenant of a shared gateway, in the tenant's namespaces.
+def run_worker(name: str, directory: Path) -> None:
+    """Run the agents of some tenants of a shared gateway, in their worker's sandbox.
 
-    The supervisor, `wgmap-agent supervise`, starts this command for each tenant.
+    The supervisor, `wgmap-agent supervise`, starts this command for each worker.
     """
-    from wgmap_agent.shared_gateway import sandbox  # noqa: PLC0415
+    from wgmap_agent.shared_gateway import worker  # noqa: PLC0415
 
-    sandbox.run(directory / str(slot), sandbox.command(name), is_agent=name == "agent")
+    worker.main(directory, name)
 
 
 @program.group("exit-node")

@@ -10,6 +10,7 @@ from wgmap.config import DocumentedSection, NameField, Network4Field
 from wgmap_agent import paths
 from wgmap_agent.config import MIN_ENFORCED_AGE_HOURS
 from wgmap_agent.shared_gateway.machine_rules import Shares
+from wgmap_agent.shared_gateway.placement import MAX_TENANTS_PER_WORKER
 
 _SHARES = Shares()
 
@@ -45,11 +46,14 @@ class TenantsConfig(DocumentedSection):
     enforced_max_age_hours: float | None = Field(default=None, ge=MIN_ENFORCED_AGE_HOURS, le=8760)
     """Give every tenant's agent this `cache.max_age_hours`, and `cache.enforce_max_age`; absent:
     rights outlast any outage."""
+    tenants_per_worker: int = Field(default=100, ge=1, le=MAX_TENANTS_PER_WORKER)
+    """Tenants whose agents share one process; with 1, none do. A signed tenant is always alone.
+    A change makes the machine set up its tenants anew, so make it on the standby."""
     launcher: Literal["systemd", "processes"] = "systemd"
-    """Run the tenants' programs as units, or as plain processes without limits, as in a lab."""
+    """Run the workers as units, or as plain processes without limits, as in a lab."""
     directory: Path = paths.TENANTS
     """Directory for the status and the tenants' files. The units expect the default."""
     netns_prefix: NameField = "wgmap-tenant-"
     """Start of the names in `ip netns`, which end with the slot."""
     first_uid: int = Field(default=1_900_000_000, ge=65_536, le=2_000_000_000)
-    """User and group ID of slot 0. It and the next thousand must be unused on this machine."""
+    """First of 31,000 user and group IDs for the workers, which must be unused on this machine."""

@@ -1,29 +1,27 @@
-"""The interface by which the supervisor runs the two programs of each tenant.
+"""The interface by which the supervisor runs its workers.
 
-``wgmap-agent run-tenant SLOT agent`` and ``wgmap-agent run-tenant SLOT resolver`` start as root,
-enter the tenant's sandbox, and become the program. They send no notifications to systemd. The
-agent starts wireguard-go if the kernel has no WireGuard, and a restart must leave that running.
+``wgmap-agent run-worker NAME`` starts as root, enters the worker's sandbox, and serves the orders
+in its directory. It sends no notifications to systemd. It starts dnsmasq, and wireguard-go if the
+kernel has no WireGuard, and a restart must leave those running.
 """
 
+from collections.abc import Collection
 from typing import Protocol
 
-PROGRAMS = "agent", "resolver"
+from wgmap_agent.shared_gateway.placement import Worker
 
 
 class Launcher(Protocol):
-    """Runs each tenant's agent and resolver, which outlive the supervisor.
+    """Runs the workers, which outlive the supervisor. Methods block, and raise WgmapError."""
 
-    Methods may block, and raise WgmapError.
-    """
+    def start(self, worker: Worker) -> None:
+        """Start a worker unless it runs, without waiting until it is ready."""
 
-    def running(self) -> set[int]:
-        """Return the slots whose programs both run, or will be restarted without the supervisor."""
+    def stop(self, worker: Worker) -> None:
+        """End a worker's process, if it runs, and wait for its exit. Its children keep running."""
 
-    def start(self, slot: int) -> None:
-        """Start those programs of a slot that do not run, without waiting until they are ready."""
+    def remove(self, worker: Worker) -> None:
+        """Stop a worker for good, and delete all that the launcher has made for it."""
 
-    def restart(self, slot: int) -> None:
-        """Restart a slot's agent and resolver. Their wireguard-go keeps running."""
-
-    def stop(self, slot: int) -> None:
-        """Stop a slot's agent and resolver, if they run, and wait for their exit."""
+    def remove_former(self, slots: Collection[int]) -> None:
+        """Keep the programs that release 0.3 has started for some slots from being restarted."""

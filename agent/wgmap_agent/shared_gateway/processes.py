@@ -4,67 +4,71 @@ import os
 import select
 import signal
 import sys
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from pathlib import Path
 
+from wgmap.errors import WgmapError
 from wgmap.net.errors import named_errors
-from wgmap_agent.shared_gateway.launcher import PROGRAMS
+from wgmap_agent.shared_gateway.messages import worker_directory
+from wgmap_agent.shared_gateway.placement import Worker
 
 EXIT_TIMEOUT_S = 10.0  # after each signal
+KILL_ROUNDS = 5  # A process may fork while the others are killed.
 _START_TIME = 19  # the index among the fields after the name, in proc_pid_stat(5)
 
 
 class ProcessLauncher:
-    """A ``Launcher`` that keeps PROGRAM.pid and PROGRAM.log in the directory of each slot."""
+    """A ``Launcher`` that keeps worker.pid and worker.log in the directory of each worker."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
 
-    def running(self) -> set[int]:
-        """Return the slots whose programs both run."""
-        slots = {int(path.parent.name) for path in self._directory.glob("*/agent.pid")}
-        return {slot for slot in slots if all(self.pid(slot, program) for program in PROGRAMS)}
+    def start(self, worker: Worker) -> None:
+        """Start a worker unless it runs."""
+        if self.pid(worker) is None:
+            with named_errors(f"start of the worker {worker.name}"):
+                self._spawn(worker)
 
-    def start(self, slot: int) -> None:
-        """Start those programs of a slot that do not run."""
-        for program in PROGRAMS:
-            if self.pid(slot, program) is None:
-                with named_errors(f"start of the {program}"):
-                    self._spawn(slot, program)
+    def stop(self, worker: Worker) -> None:
+        """End a worker's process, and wait for its exit."""
+        for number in (signal.SIGTERM, signal.SIGKILL):
+            if pid := self.pid(worker):
+                end_process(pid, number)
+        self.pid(worker)  # This reaps it.
 
-    def restart(self, slot: int) -> None:
-        """Restart a slot's agent and resolver."""
-        self.stop(slot)
-        self.start(slot)
+    def remove(self, worker: Worker) -> None:
+        """End a worker's process. Its files go with its directory."""
+        self.stop(worker)
 
-    def stop(self, slot: int) -> None:
-        """Stop a slot's agent and resolver, and wait for their exit."""
-        for program in PROGRAMS:
-            for number in (signal.SIGTERM, signal.SIGKILL):
-                if pid := self.pid(slot, program):
-                    end_process(pid, number)
+    def remove_former(self, slots: Collection[int]) -> None:
+        """Do nothing: only a supervisor would restart such programs."""
 
-    def pid(self, slot: int, program: str) -> int | None:
-        """Return the process ID of a program, or None unless it runs."""
+    def pid(self, worker: Worker) -> int | None:
+        """Return the process ID of a worker, or None unless it runs."""
         with suppress(OSError, ValueError):
-            pid, started_at = map(int, self._file(slot, program, "pid").read_text().split())
+            pid, started_at = map(int, self._file(worker, "pid").read_text().split())
             if _start_time(pid) == started_at:
                 return pid
         return None
 
-    def _spawn(self, slot: int, program: str) -> None:
-        argv = [sys.argv[0], "run-tenant", str(slot), program, "--dir", str(self._directory)]
+    def log_file(self, worker: Worker) -> Path:
+        """Return the file with the output of a worker and of its dnsmasqs."""
+        return self._file(worker, "log")
+
+    def _spawn(self, worker: Worker) -> None:
+        argv = [sys.argv[0], "run-worker", worker.name, "--dir", str(self._directory)]
         flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND
         actions = [
             (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0),
-            (os.POSIX_SPAWN_OPEN, 1, str(self._file(slot, program, "log")), flags, 0o600),
+            (os.POSIX_SPAWN_OPEN, 1, str(self.log_file(worker)), flags, 0o600),
             (os.POSIX_SPAWN_DUP2, 1, 2),
         ]
         pid = os.posix_spawn(argv[0], argv, os.environ, file_actions=actions, setsid=True)
-        self._file(slot, program, "pid").write_text(f"{pid} {_start_time(pid)}\n")
+        self._file(worker, "pid").write_text(f"{pid} {_start_time(pid)}\n")
 
-    def _file(self, slot: int, program: str, suffix: str) -> Path:
-        return self._directory / str(slot) / f"{program}.{suffix}"
+    def _file(self, worker: Worker, suffix: str) -> Path:
+        return worker_directory(self._directory, worker.name) / f"worker.{suffix}"
 
 
 def end_process(pid: int, number: signal.Signals) -> None:
@@ -78,6 +82,44 @@ def end_process(pid: int, number: signal.Signals) -> None:
             exits.poll(EXIT_TIMEOUT_S * 1000)
         finally:
             os.close(descriptor)
+
+
+def kill_members(namespaces: Iterable[Path]) -> None:
+    """Kill the processes in some mounted network or user namespaces, and wait for their exit.
+
+    A process counts by its main thread, so a worker is not in its tenants' network namespaces.
+    Raises WgmapError if they do not end.
+    """
+    wanted = set(filter(None, map(_identify, namespaces)))
+    for _ in range(KILL_ROUNDS):
+        members = [
+            int(process.name)
+            for process in Path("/proc").glob("[0-9]*")
+            if _is_member(process, wanted)
+        ]
+        if not members:
+            return
+        for pid in members:
+            end_process(pid, signal.SIGKILL)
+    raise WgmapError(f"the processes {members} of removed tenants do not end")
+
+
+def _is_member(process: Path, namespaces: Collection[tuple[int, int]]) -> bool:
+    if _identify(process / "ns/net") in namespaces:
+        return True
+    if _identify(process / "ns/user") not in namespaces:
+        return False
+    # A zombie keeps its user namespace. It still needs killing if other threads of it run.
+    with suppress(OSError):
+        return any(_identify(thread / "ns/net") for thread in (process / "task").iterdir())
+    return False
+
+
+def _identify(namespace: Path) -> tuple[int, int] | None:
+    with suppress(OSError):
+        status = namespace.stat()
+        return status.st_dev, status.st_ino
+    return None
 
 
 def _start_time(pid: int) -> int | None:

@@ -18,6 +18,7 @@ from wgmap_agent.paths import IDENTITY
 from wgmap_agent.shared_gateway import syscalls
 
 HOME = Path("/run/tenant")  # the tenant's directory, as its programs see it
+NETNS_ROOT = Path("/run/netns")
 # The names in that directory:
 NETNS = "netns"  # a symbolic link to the network namespace
 AGENT_CONFIG = "agent.toml"

@@ -1,84 +1,138 @@
-"""Creates and removes each tenant's slot on a shared gateway's machine.
+"""Creates and removes each tenant's slot on a shared gateway's machine, and its worker's.
 
-A slot has a user namespace, a network namespace with a link to the machine, and a directory with
-the files of the tenant's agent. All of them outlive the supervisor, but nothing is on a disk.
+A slot has a network namespace with a link to the machine, and a directory with the files of the
+tenant's agent. A worker has a user namespace, which owns the network namespaces of its slots, and a
+directory that contains theirs. It comes with its first slot, and goes with its last. All of this
+outlives the supervisor and the worker's process, but nothing is on a disk::
 
-Root in a tenant's namespace is hostile. It can write only to its state directory, which is a file
-system of its own with a fixed size. The machine's root never opens a path in there, which could be
-a planted symbolic link.
+    107 -> workers/100-199/107
+    workers/100-199/        orders.json, socket, userns, resolvers/
+    workers/100-199/107/    agent.toml, the keys, version, netns, state/
+
+A worker is hostile. It can write only to resolvers/ and to each state/, which are file systems of
+their own with a fixed size. The machine's root never opens a path in there, which could be a
+planted symbolic link.
 """
 
 import os
+import select
 import shutil
-import signal
 import subprocess
-from collections.abc import Iterable, Iterator
+import threading
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from ipaddress import IPv4Address
 from pathlib import Path
 
-from wgmap.errors import WgmapError
+from wgmap.errors import ConflictError, WgmapError
 from wgmap.files import replace_file
 from wgmap.net import conntrack
 from wgmap.wg.process import exists
 from wgmap_agent.host import forwarding
-from wgmap_agent.host.store import CONTROL_KEY, TRUST
-from wgmap_agent.shared_gateway import neighbours, syscalls
+from wgmap_agent.host.store import TRUST
+from wgmap_agent.shared_gateway import budget, neighbours, syscalls
 from wgmap_agent.shared_gateway.addresses import TENANT_INTERFACE, link_of
 from wgmap_agent.shared_gateway.config import TenantsConfig
 from wgmap_agent.shared_gateway.core import Version
 from wgmap_agent.shared_gateway.files import Files
-from wgmap_agent.shared_gateway.processes import end_process
-from wgmap_agent.shared_gateway.sandbox import NETNS, STATE
+from wgmap_agent.shared_gateway.launcher import Launcher
+from wgmap_agent.shared_gateway.messages import RESOLVERS, USERNS, WORKERS, worker_directory
+from wgmap_agent.shared_gateway.placement import Worker
+from wgmap_agent.shared_gateway.processes import ProcessLauncher, kill_members
+from wgmap_agent.shared_gateway.sandbox import (
+    NETNS,
+    NETNS_ROOT,
+    RESOLV_CONF,
+    RESOLVER_CONFIG,
+    STATE,
+)
+from wgmap_agent.shared_gateway.units import UnitLauncher
 
-NETNS_ROOT = Path("/run/netns")
 STATE_LIMITS = "size=16m,nr_inodes=256"
-KILL_ROUNDS = 5  # A process may fork while the others are killed.
 IP_TIMEOUT_S = 30  # A tenant can fill its namespace with addresses, which ip then reads.
+UNSHARE_TIMEOUT_S = 30  # A worker can send SIGSTOP to any process in its user namespace.
 _VERSION = "version"  # the file that marks a slot as complete
+_PUBLIC_FILES = RESOLVER_CONFIG, RESOLV_CONF  # All others are for the agent's user alone.
+_INOTIFY_LIMIT = Path("/proc/sys/fs/inotify/max_user_instances")
 _FLOATING = f"dev {TENANT_INTERFACE} label {TENANT_INTERFACE}:float"
+
+
+def make_launcher(config: TenantsConfig) -> Launcher:
+    """Return the launcher that a machine's configuration names."""
+    return UnitLauncher() if config.launcher == "systemd" else ProcessLauncher(config.directory)
 
 
 class Slots:
     """Creates and removes the namespace, link and files of each tenant on this machine.
 
-    Methods block, and raise WgmapError or OSError.
+    Methods block, and raise WgmapError or OSError. Threads may work on different slots at once.
     """
 
     def __init__(self, config: TenantsConfig) -> None:
         self._config = config
+        self._launcher = make_launcher(config)
+        self._lock = threading.Lock()  # for the making and removal of workers
 
     def directory(self, slot: int) -> Path:
         """Return the directory of a slot."""
         return self._config.directory / str(slot)
 
+    def worker(self, slot: int) -> Worker | None:
+        """Return the worker of an installed slot; None if it is empty, or release 0.3 made it."""
+        link = self.directory(slot)
+        return Worker.parse(link.readlink().parent.name) if link.is_symlink() else None
+
+    def workers(self) -> list[Worker]:
+        """Return the workers that are installed."""
+        return [Worker.parse(path.name) for path in self._config.directory.glob(f"{WORKERS}/*")]
+
     def uid(self, slot: int) -> int:
-        """Return the user and group ID on the machine to which root in a slot's namespace maps."""
-        return self._config.first_uid + slot
+        """Return the user and group ID on the machine of an installed slot's agent."""
+        worker = self.worker(slot)
+        if worker is None:
+            return self._config.first_uid + slot
+        return worker.machine_ids(self._config.first_uid)[worker.agent_id(slot)]
 
     def installed(self) -> dict[int, Version]:
-        """Return the installed tenant (ID and digests) of each slot, even of a half-made one."""
+        """Return the ``version`` of each slot, even of a half-made one. It enters each of them."""
         names = (path.name for path in self._config.directory.iterdir())
-        return {slot: self._version(slot) for slot in map(int, filter(str.isdecimal, names))}
+        return {slot: self.version(slot) for slot in map(int, filter(str.isdecimal, names))}
+
+    def version(self, slot: int) -> Version:
+        """Return what ``mark`` has recorded; its tenant is "" if the slot is damaged or empty."""
+        with suppress(FileNotFoundError):
+            words = (self.directory(slot) / _VERSION).read_text().split(" ")
+            if exists(link_of(slot).name) and self._has_interface(slot):
+                return Version(*words)
+        return Version("", "")
 
     def complete(self) -> list[int]:
         """Return the slots that are neither damaged nor half made."""
         return [slot for slot, version in self.installed().items() if version.tenant]
 
-    def create(self, slot: int) -> None:
-        """Make an empty slot's directory, namespaces and link. ``mark`` completes it."""
-        uid = self.uid(slot)
-        directory = self.directory(slot)
-        directory.mkdir()
-        directory.chmod(0o750)
-        os.chown(directory, 0, uid)
-        (directory / NETNS).symlink_to(self._netns(slot))
+    def create(self, slot: int, worker: Worker) -> None:
+        """Make an empty slot's directory, namespace and link. ``mark`` completes it.
+
+        After a change of ``tenants_per_worker``, it raises ConflictError until the slots of the
+        former workers with the same user IDs have been removed.
+        """
+        directory = self._worker_directory(worker) / str(slot)
+        with self._lock:
+            self._check_ids(worker)
+            # The link comes first, because ``installed`` and ``remove`` find all else through it.
+            self.directory(slot).symlink_to(directory.relative_to(self._config.directory))
+            self._prepare(worker)
+            _make_directory(directory)
         state = directory / STATE
         state.mkdir()
+        uid = self.uid(slot)
         syscalls.mount_tmpfs(state, f"{STATE_LIMITS},mode=700,uid={uid},gid={uid}")
-        (state / CONTROL_KEY).symlink_to(Path("..", CONTROL_KEY))  # The tenant has no process yet.
 
-        self._make_namespaces(slot)
+        enter = "nsenter", f"--user={directory.parent / USERNS}"
+        with _unshared([*enter, "unshare", "--net"]) as process:
+            _pin(process / "ns/net", directory / NETNS)
+        NETNS_ROOT.mkdir(mode=0o755, exist_ok=True)
+        self._netns(slot).symlink_to(directory.absolute() / NETNS)
         link = link_of(slot)
         # The slot's former tenant had the same address, and NAT would pass its connections on.
         conntrack.delete_from(link.tenant_address)
@@ -89,15 +143,12 @@ class Slots:
 
     def write(self, slot: int, files: Files) -> None:
         """Replace a slot's files, except its credentials, which only its agent renews."""
-        directory = self.directory(slot)
         owner = self.uid(slot), self.uid(slot)
         for name, text in files.items():
-            if name != TRUST:
-                replace_file(directory / name, text.encode(), owner=owner, is_durable=False)
-        if TRUST in files and not (directory / TRUST).exists():
-            with suppress(FileExistsError):  # The tenant has no process yet.
-                (directory / STATE / TRUST).symlink_to(Path("..", TRUST))
-            replace_file(directory / TRUST, files[TRUST].encode(), owner=owner, is_durable=False)
+            path = self.directory(slot) / name
+            if name != TRUST or not path.exists():
+                mode = 0o644 if name in _PUBLIC_FILES else 0o600
+                replace_file(path, text.encode(), mode=mode, owner=owner, is_durable=False)
 
     def mark(self, slot: int, version: Version) -> None:
         """Record a slot's installed ``Version``, which marks the slot as complete."""
@@ -122,59 +173,139 @@ class Slots:
         if exists(link_of(slot).name):
             _ip([f"link delete {link_of(slot).name}"])
 
-    def remove(self, slot: int) -> None:
-        """Remove the processes, namespaces and files of a disconnected slot, in whatever state."""
-        netns = self._netns(slot)
-        if netns.exists():
-            _kill_processes(netns.name)
-            _ip([f"netns delete {netns.name}"])
-        state = self.directory(slot) / STATE
-        if state.is_mount():
-            syscalls.unmount(state)
-        shutil.rmtree(self.directory(slot))
+    def remove(self, slots: Collection[int]) -> None:
+        """Remove the processes, namespaces and files of disconnected slots, in whatever state.
+
+        Their workers must have released them. A worker that is left without slots is removed too.
+        Each call looks at all processes of the machine, so pass many slots at once.
+        """
+        workers = {slot: self.worker(slot) for slot in slots}
+        if former := [slot for slot, worker in workers.items() if worker is None]:
+            self._launcher.remove_former(former)
+        with self._lock:
+            emptied = [
+                worker
+                for worker in set(filter(None, workers.values()))
+                if all(slot in slots or self.worker(slot) != worker for slot in worker.slots)
+            ]
+            for worker in emptied:
+                self._launcher.remove(worker)
+            user_namespaces = [self._worker_directory(worker) / USERNS for worker in emptied]
+            kill_members([*map(self._netns, slots), *user_namespaces])
+            for slot in slots:
+                self._delete_files(slot)
+            for worker in emptied:
+                _delete_directory(self._worker_directory(worker), USERNS, RESOLVERS)
+            if not self.workers():
+                _unmount(self._config.directory / WORKERS)
+            for slot in slots:
+                self.directory(slot).unlink(missing_ok=True)
+
+    def _delete_files(self, slot: int) -> None:
+        name = self._netns(slot)
+        if not name.is_symlink():  # Release 0.3 has mounted the namespace here.
+            _unmount(name)
+        name.unlink(missing_ok=True)
+        mounts = (STATE, NETNS) if self.worker(slot) else (STATE,)
+        _delete_directory(self.directory(slot).resolve(), *mounts)
 
     def _netns(self, slot: int) -> Path:
         return NETNS_ROOT / f"{self._config.netns_prefix}{slot}"
-
-    def _version(self, slot: int) -> Version:
-        with suppress(FileNotFoundError):
-            words = (self.directory(slot) / _VERSION).read_text().split(" ")
-            if exists(link_of(slot).name) and self._has_interface(slot):
-                return Version(*words)
-        return Version("", "")
 
     def _has_interface(self, slot: int) -> bool:
         with _entered(self._netns(slot)):
             return exists(TENANT_INTERFACE)
 
-    def _make_namespaces(self, slot: int) -> None:
-        """Make a user namespace, and a named network namespace that belongs to it."""
-        # The kernel charges a namespace's signals and inotify instances to the user who made it.
-        # If that were root, one tenant could use up those of all others, and of the machine.
-        user = f"--reuid={self.uid(slot)}", f"--regid={self.uid(slot)}", "--clear-groups"
-        as_user = "setpriv", *user, "--inh-caps=+sys_admin", "--ambient-caps=+sys_admin"
-        # This child ends when its input is closed.
-        argv = *as_user, "unshare", "--user", "--net", "sh", "-c", "echo made; read line"
-        with subprocess.Popen(  # noqa: S603
-            argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
-        ) as child:
-            assert child.stdout is not None
-            answer = child.stdout.readline().strip()
-            if answer != "made":
-                raise WgmapError(f"no user namespace ({answer}); see user.max_user_namespaces")
-            for name in ("uid_map", "gid_map"):
-                Path(f"/proc/{child.pid}/{name}").write_text(f"0 {self.uid(slot)} 1")
-            _ip([f"netns attach {self._netns(slot).name} {child.pid}"])
+    # Workers
 
+    def _worker_directory(self, worker: Worker) -> Path:
+        return worker_directory(self._config.directory, worker.name)
 
-def _kill_processes(netns: str) -> None:
-    for _ in range(KILL_ROUNDS):
-        pids = _ip([f"netns pids {netns}"]).split()
-        if not pids:
+    def _check_ids(self, worker: Worker) -> None:
+        """Raise ConflictError if a new worker would share a user ID with an installed one."""
+        if len(worker.slots) == 1 or self._worker_directory(worker).exists():
             return
-        for pid in pids:
-            end_process(int(pid), signal.SIGKILL)
-    raise WgmapError(f"the processes in the namespace {netns} do not end")
+        for other in self.workers():
+            if len(other.slots) > 1 and other.first <= worker.last and worker.first <= other.last:
+                raise ConflictError(f"the former worker {other.name} still has tenants")
+
+    def _prepare(self, worker: Worker) -> None:
+        """Make what is missing of a worker's directory and user namespace."""
+        directory = self._worker_directory(worker)
+        if not directory.parent.is_mount():
+            directory.parent.mkdir(exist_ok=True)
+            syscalls.mount_tmpfs(directory.parent, "mode=700")
+            syscalls.share(directory.parent)  # A running worker must see the mounts of new slots.
+        _make_directory(directory)
+        ids = worker.machine_ids(self._config.first_uid)
+        if not (directory / RESOLVERS).is_mount():
+            (directory / RESOLVERS).mkdir(exist_ok=True)
+            options = f"size=1m,nr_inodes=256,mode=700,uid={ids[0]},gid={ids[0]}"
+            syscalls.mount_tmpfs(directory / RESOLVERS, options)
+        if not (directory / USERNS).is_mount():
+            _make_user_namespace(directory / USERNS, ids)
+        needed = budget.INOTIFY_INSTANCES_PER_USER * len(ids)
+        if int(_INOTIFY_LIMIT.read_text()) < needed:
+            _INOTIFY_LIMIT.write_text(str(needed))
+
+
+def _make_user_namespace(path: Path, ids: range) -> None:
+    """Make a user namespace whose users, from 0 on, are ``ids`` on the machine, and mount it."""
+    # The kernel charges a namespace's signals and inotify instances to the user who made it.
+    # If that were root, one worker could use up those of all others, and of the machine.
+    user = f"--reuid={ids[0]}", f"--regid={ids[0]}", "--clear-groups"
+    as_user = "setpriv", *user, "--inh-caps=+sys_admin", "--ambient-caps=+sys_admin"
+    with _unshared([*as_user, "unshare", "--user"]) as process:
+        for name in ("uid_map", "gid_map"):
+            (process / name).write_text(f"0 {ids[0]} {len(ids)}")
+        _pin(process / "ns/user", path)
+
+
+@contextmanager
+def _unshared(command: Sequence[str]) -> Iterator[Path]:
+    """Keep a process in the namespaces that a command makes, and yield its directory in /proc."""
+    argv = *command, "sh", "-c", "echo made; read line"
+    pipe = subprocess.PIPE
+    with subprocess.Popen(  # noqa: S603
+        argv, stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT, cwd="/"
+    ) as child:
+        try:
+            assert child.stdout is not None
+            output = select.poll()
+            output.register(child.stdout, select.POLLIN)
+            is_ready = output.poll(UNSHARE_TIMEOUT_S * 1000)
+            answer = os.read(child.stdout.fileno(), 1024) if is_ready else b"no answer"
+            if answer != b"made\n":
+                reason = answer.decode(errors="replace").strip()
+                raise WgmapError(f"no namespace ({reason}); see the sysctls user.max_*_namespaces")
+            yield Path(f"/proc/{child.pid}")
+        finally:
+            child.kill()
+
+
+def _pin(namespace: Path, target: Path) -> None:
+    """Mount a namespace, so that it outlives its processes."""
+    target.touch()
+    syscalls.bind(namespace, target)
+
+
+def _make_directory(path: Path) -> None:
+    """Make a directory that all users of a worker may enter. The sandbox hides it from others."""
+    path.mkdir(exist_ok=True)
+    path.chmod(0o755)
+
+
+def _delete_directory(path: Path, *mounts: str) -> None:
+    """Delete a directory, if it exists, after unmounting some of its entries."""
+    if path.exists():
+        for name in mounts:
+            _unmount(path / name)
+        shutil.rmtree(path)
+
+
+def _unmount(path: Path) -> None:
+    if path.is_mount():
+        syscalls.unmount(path)
 
 
 @contextmanager

@@ -20,6 +20,7 @@ _MS_NOEXEC = 0x8
 _MS_BIND = 0x1000
 _MS_REC = 0x4000
 _MS_SLAVE = 0x8_0000
+_MS_SHARED = 0x10_0000
 _MNT_DETACH = 0x2
 _SYS_MOUNT_SETATTR = 442  # mount_setattr(2)
 _MOUNT_ATTR_RDONLY = 0x1
@@ -58,6 +59,11 @@ def bind(source: Path, target: Path) -> None:
 def unmount(target: Path) -> None:
     """Remove a mount, even if it is in use."""
     _check(f"umount {target}", _libc.umount2(bytes(target), _MNT_DETACH))
+
+
+def share(target: Path) -> None:
+    """Make later mounts below a mount appear in its copies, also in other mount namespaces."""
+    _check(f"mount {target}", _libc.mount(None, bytes(target), None, _MS_SHARED, None))
 
 
 def stop_propagation() -> None:

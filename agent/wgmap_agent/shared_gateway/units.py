@@ -1,43 +1,65 @@
-"""The launcher that runs each program of a tenant as a unit of systemd.
+"""The launcher that runs each worker as a unit of systemd.
 
-The units have the limits, and systemd restarts a program that has ended. They do not depend on the
+The units have the limits, and systemd restarts a worker that has ended. They do not depend on the
 supervisor's unit, and are not enabled: after a boot the supervisor first makes their namespaces.
 """
 
+import shutil
+from collections.abc import Collection
 from contextlib import suppress
+from pathlib import Path
 
 from wgmap.cli.unit import systemctl
 from wgmap.errors import WgmapError
-from wgmap.protocol.shared_gateways import SLOTS
-from wgmap_agent.shared_gateway.launcher import PROGRAMS
+from wgmap.files import replace_file
+from wgmap.net.errors import named_errors
+from wgmap_agent.shared_gateway import budget
+from wgmap_agent.shared_gateway.placement import Worker
+
+RUNTIME_UNITS = Path("/run/systemd/system")
+# systemd reads drop-ins in the order of their names, so an operator's override.conf wins.
+DROP_IN = "10-size.conf"
 
 
 class UnitLauncher:
-    """A ``Launcher`` for the units wgmap-tenant-PROGRAM@SLOT.service."""
+    """A ``Launcher`` for the units wgmap-tenants-worker@NAME.service."""
 
-    def running(self) -> set[int]:
-        """Return the slots whose units both run, or wait for their automatic restart."""
-        options = "--plain", "--full", "--no-legend", "--state=active,activating"
-        listing = systemctl("list-units", *options, *_units("*"))
-        names = {line.split()[0] for line in listing.splitlines()}
-        return {slot for slot in range(SLOTS) if names.issuperset(_units(slot))}
+    def start(self, worker: Worker) -> None:
+        """Start a worker's unit, with the limits for its number of slots."""
+        path = _drop_ins(worker) / DROP_IN
+        limits = budget.unit_settings(len(worker.slots))
+        text = "[Service]\n" + "".join(f"{name}={value}\n" for name, value in limits.items())
+        with named_errors(str(path)):
+            if not path.exists() or path.read_text() != text:
+                path.parent.mkdir(mode=0o755, exist_ok=True)
+                replace_file(path, text.encode(), mode=0o644, is_durable=False)
+        systemctl("start", unit_of(worker))
 
-    def start(self, slot: int) -> None:
-        """Start the units of a slot."""
-        systemctl("start", *_units(slot))
+    def stop(self, worker: Worker) -> None:
+        """Stop the main process of a worker's unit."""
+        systemctl("stop", unit_of(worker))
 
-    def restart(self, slot: int) -> None:
-        """Restart the main process of each unit."""
-        systemctl("restart", *_units(slot))
-
-    def stop(self, slot: int) -> None:
-        """Stop the units of a slot, and kill the processes that a restart would keep."""
-        units = _units(slot)
-        systemctl("stop", *units)
+    def remove(self, worker: Worker) -> None:
+        """Stop a worker's unit, kill the processes that a restart would keep, delete its limits."""
+        self.stop(worker)
         # This fails for a unit without processes, because systemd has forgotten that unit.
         with suppress(WgmapError):
-            systemctl("kill", "--signal=KILL", *units)
+            systemctl("kill", "--signal=KILL", unit_of(worker))
+        shutil.rmtree(_drop_ins(worker), ignore_errors=True)
+
+    def remove_former(self, slots: Collection[int]) -> None:
+        """Stop the two units that release 0.3 had for each slot."""
+        programs = "agent", "resolver"
+        units = [f"wgmap-tenant-{name}@{slot}.service" for slot in slots for name in programs]
+        # The upgrade has deleted their files, so systemd knows only those that still run.
+        with suppress(WgmapError):
+            systemctl("stop", *units)
 
 
-def _units(slot: int | str) -> list[str]:
-    return [f"wgmap-tenant-{program}@{slot}.service" for program in PROGRAMS]
+def unit_of(worker: Worker) -> str:
+    """Return the name of a worker's unit."""
+    return f"wgmap-tenants-worker@{worker.name}.service"
+
+
+def _drop_ins(worker: Worker) -> Path:
+    return RUNTIME_UNITS / f"{unit_of(worker)}.d"

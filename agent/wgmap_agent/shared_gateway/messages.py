@@ -1,0 +1,68 @@
+"""What the supervisor and a worker tell each other, and the names in a worker's directory.
+
+The supervisor writes all that it wants into the file ORDERS, and then sends one byte through
+SOCKET. The worker reads the file at its start and after such bytes. So a restart of either side is
+no special case, and a worker that reads nothing cannot make the supervisor wait.
+
+The worker answers with ``Report``s, one line of JSON each. The first on a connection has all its
+tenants, and the later ones only the changes.
+"""
+
+from pathlib import Path
+
+import msgspec
+from msgspec import Struct
+
+from wgmap_agent.shared_gateway.hosted import Health
+
+HEARTBEAT_S = 10.0  # at most, between two reports
+MAX_BYTES_PER_TENANT = 16 << 10  # in a report: twelve notes, if JSON escapes every character
+
+WORKERS = "workers"  # in the machine's directory; it has a directory for each worker, with:
+ORDERS = "orders.json"
+SOCKET = "socket"
+USERNS = "userns"  # the mount that keeps its user namespace
+RESOLVERS = "resolvers"  # the only one that the worker can write: the process IDs of its dnsmasqs
+
+
+class Order(Struct, frozen=True):
+    """The wish that a tenant's agent and dnsmasq run."""
+
+    name: str  # of the tenant, for the log
+    revision: str  # Both programs are restarted when it changes, and then read their files again.
+
+
+class Orders(Struct):
+    """All that the supervisor wants of a worker."""
+
+    serial: int = 0  # grows with each change
+    release: str = ""  # of the supervisor that started the worker's process
+    has_address: bool = False  # whether the machine has the floating address
+    tenants: dict[int, Order] = {}  # by slot
+
+
+class TenantReport(Struct, frozen=True):
+    """The state of a tenant that was started with one revision of its files."""
+
+    revision: str
+    health: Health | None  # None until its agent has told
+
+
+class Report(Struct, frozen=True):
+    """The changes of a worker's tenants, by slot. None stands for a tenant that has stopped."""
+
+    serial: int  # of the orders that it has read last
+    tenants: dict[int, TenantReport | None]
+
+
+def worker_directory(directory: Path, name: str) -> Path:
+    """Return the directory of a worker, below the machine's ``directory``."""
+    return directory / WORKERS / name
+
+
+def read_orders(directory: Path) -> Orders:
+    """Return the orders in a worker's directory, or empty ones. Raises OSError."""
+    try:
+        return msgspec.json.decode((directory / ORDERS).read_bytes(), type=Orders)
+    except (FileNotFoundError, msgspec.DecodeError):
+        return Orders()
