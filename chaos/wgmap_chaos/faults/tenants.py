@@ -1,13 +1,15 @@
-"""Faults of whole tenants: a suspension, and the failover of their shared gateway."""
+"""Faults of whole tenants: a suspension, and the faults of their shared gateway."""
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
+from functools import partial
 
-from wgmap_chaos.faults.fault import FaultType
+from wgmap.errors import UnavailableError
+from wgmap_chaos.faults.fault import FaultType, Inject
 from wgmap_chaos.history.effect import Effect
 from wgmap_chaos.lab.lab import Lab
-from wgmap_chaos.lab.shared_gateway import SharedGateway
+from wgmap_chaos.lab.shared_gateway import Machine, SharedGateway
 from wgmap_chaos.lab.topology import SIGNED_TENANT
 from wgmap_chaos.lab.waiting import until
 
@@ -40,13 +42,49 @@ async def shared_failover(lab: Lab) -> AsyncIterator[Effect]:
     yield Effect((standby.host.name,), data=True, is_failover=True)
 
 
+@asynccontextmanager
+async def shared_split_brain(lab: Lab, *, is_taken_over: bool) -> AsyncIterator[Effect]:
+    """Give the shared gateway's address to both machines. Afterwards one of them loses it.
+
+    With ``is_taken_over`` the former standby keeps it. Otherwise the servers are left with a holder
+    that has lost the address, and the other machine sees no change of its own addresses.
+    """
+    gateway = SharedGateway(lab)
+    [owner] = await asyncio.to_thread(gateway.owners)
+    standby = await asyncio.to_thread(gateway.standby)
+    loser, keeper = (owner, standby) if is_taken_over else (standby, owner)
+    names = owner.host.name, standby.host.name
+    await asyncio.to_thread(gateway.add_address, standby)
+    try:
+        has_claimed = partial(asyncio.to_thread, _is_named_holder, gateway, standby)
+        await until(has_claimed, f"a server names {standby.host.name} as a holder")
+        yield Effect(names, data=True, down=names)
+    finally:
+        await asyncio.to_thread(gateway.remove_address, loser)
+        await asyncio.to_thread(gateway.add_address, keeper)
+
+
+def _is_named_holder(gateway: SharedGateway, machine: Machine) -> bool:
+    for server in gateway.lab.server_names:
+        with suppress(UnavailableError):
+            if machine.seat in gateway.holders(server).values():
+                return True
+    return False
+
+
+def _shared_kind(name: str, inject: Inject) -> FaultType:
+    return FaultType(name, "agents", inject, servers=1, needs_shared_gateway=True)
+
+
 KINDS = (
-    FaultType(
-        "the shared gateway fails over",
-        "agents",
-        lambda lab, _rng: shared_failover(lab),
-        servers=1,
-        needs_shared_gateway=True,
+    _shared_kind("the shared gateway fails over", lambda lab, _rng: shared_failover(lab)),
+    _shared_kind(
+        "the shared gateway splits, and the holder stays",
+        lambda lab, _rng: shared_split_brain(lab, is_taken_over=False),
+    ),
+    _shared_kind(
+        "the shared gateway splits, and the standby takes over",
+        lambda lab, _rng: shared_split_brain(lab, is_taken_over=True),
     ),
     FaultType(
         "a tenant is suspended",

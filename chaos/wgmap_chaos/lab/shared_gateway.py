@@ -25,6 +25,7 @@ from ipaddress import IPv4Interface
 from pathlib import Path
 
 from wgmap.addresses import IPAddress
+from wgmap.cli.api_client import Client
 from wgmap.config import load, to_toml
 from wgmap.errors import UnavailableError
 from wgmap.protocol.shared_gateways import SLOTS
@@ -38,7 +39,7 @@ from wgmap_chaos.lab.devices import StockDevice
 from wgmap_chaos.lab.gateways import PUBLIC_NAME, announce
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.namespace import Namespace
-from wgmap_chaos.lab.removal import NETNS_ROOT
+from wgmap_chaos.lab.removal import NETNS_ROOT, namespace_id, processes
 from wgmap_chaos.lab.topology import (
     FLOATING,
     HOME,
@@ -142,6 +143,15 @@ class Machine:
     def pid(self, tenant: str, program: str = "agent") -> int | None:
         """Return the process ID of a tenant's agent or resolver, or None unless it runs."""
         return ProcessLauncher(self.directory).pid(self.slot(tenant), program)
+
+    def workers(self) -> dict[str, int | None]:
+        """Return by tenant the process ID of its worker, or None unless that runs."""
+        return {tenant: self.pid(tenant) for tenant in self.problems()}
+
+    def pids(self) -> list[int]:
+        """Return the processes of this machine, with those in its tenants' namespaces."""
+        names = NETNS_ROOT / self.host.netns, *NETNS_ROOT.glob(f"{self.host.netns}-*")
+        return processes(set(map(namespace_id, names)))
 
     def socket(self, tenant: str) -> Path:
         """Return the control socket of a tenant's agent."""
@@ -267,17 +277,44 @@ class SharedGateway:
     def _plan_of(self, tenant: str) -> Topology:
         return replace(self.lab.plan, is_signed=tenant == self._signed_tenant)
 
+    def owners(self) -> list[Machine]:
+        """Return the machines with the floating address: one, except in a split brain."""
+        query = "address", "show", "to", str(self.address)
+        return [machine for machine in self.machines if machine.namespace.ip(*query)]
+
     def standby(self) -> Machine:
         """Return the first machine that does not have the floating address."""
-        query = "address", "show", "to", str(self.address)
-        return next(machine for machine in self.machines if not machine.namespace.ip(*query))
+        owners = self.owners()
+        return next(machine for machine in self.machines if machine not in owners)
 
     def move_address(self, target: Machine) -> None:
         """Give the floating address to one machine, as keepalived does."""
         for machine in self.machines:
-            machine.namespace.ip("address", "flush", "to", str(self.address))
-        target.namespace.ip("address", "add", f"{self.address}/32", "dev", target.host.port.host)
-        announce(target.host.netns, target.host.port.host, self.address)
+            self.remove_address(machine)
+        self.add_address(target)
+
+    def add_address(self, machine: Machine) -> None:
+        """Add the floating address unless the machine has it, and send gratuitous ARP."""
+        link = machine.host.port.host
+        if machine not in self.owners():
+            machine.namespace.ip("address", "add", f"{self.address}/32", "dev", link)
+        announce(machine.host.netns, link, self.address)
+
+    def remove_address(self, machine: Machine) -> None:
+        """Remove the floating address from a machine, if it has it."""
+        machine.namespace.ip("address", "flush", "to", str(self.address))
+
+    def holders(self, server: str) -> dict[str, int | None]:
+        """Return by tenant the seat that a server names as the holder, or None if none is online.
+
+        Raises UnavailableError.
+        """
+        groups = Client(self.lab.paths.socket(server)).get("/v1/groups")
+        return {
+            group["tenant"]: int(group["holder"].rpartition("-")[2]) if group["holder"] else None
+            for group in groups
+            if group["address"] == str(self.address)
+        }
 
     def wait_until_serving(self, *tenants: str) -> None:
         """Wait until both machines say that they serve these tenants."""

@@ -36,7 +36,8 @@ class NotJudgedError(WgmapError):
     "name",
     default="default",
     metavar="NAME",
-    help="default, fleet, gateways, upgrade, release, raft or etcd (servers only), or a TOML file.",
+    help="default, fleet, gateways, shared-gateway, upgrade, release, raft or etcd (servers only),"
+    " or a TOML file.",
 )
 @click.option("--seed", type=int, help="Override the scenario's seed.")
 @click.option("--engine", type=ENGINES, help="Override the servers' engine.")

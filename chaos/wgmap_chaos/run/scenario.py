@@ -45,7 +45,7 @@ class RunSection(Section):
     signed_agents: Literal[0, 2] = 0  # further agents, in a signed tenant of their own
     nat: tuple[NatField, ...] = ()  # as in ``lab up --nat``: "a2,a3=keep"
     group: GroupField | None = None  # as in ``lab up --group``: "access=a2,a3"; it gets devices
-    shared_gateway: bool = False  # with a tenant that uses its exit, and has a host without UDP
+    shared_gateway: bool = False  # with three tenants that use its exit, and a host without UDP
     # The clients stand for an ISP's hosts: ``fleet.py`` chooses their number and rates, each round
     # waits until all are subscribed, and the report shows the servers' load.
     fleet: bool = False

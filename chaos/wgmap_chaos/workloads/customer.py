@@ -1,7 +1,8 @@
-"""A tenant on the shared gateway: its flows, and readings of its usage.
+"""The tenants on the shared gateway: their flows, their holders, and readings of usage.
 
-It has a phone and the host "shop", which both use the gateway's exit, and the host "kiosk", which
-has no UDP. These meet the faults of the servers and of the underlay, but not those of agents.
+The tenant "customer" has a phone and the host "shop", which both use the gateway's exit, and the
+host "kiosk", which has no UDP. Two neighbours share its worker, and have one phone each. All these
+meet the faults of the servers and of the underlay, but not those of agents.
 """
 
 import asyncio
@@ -15,7 +16,7 @@ from wgmap.cli.api_client import Client
 from wgmap.clock import now
 from wgmap.errors import UnavailableError
 from wgmap_agent.shared_gateway.machine_rules import COUNTERS
-from wgmap_chaos.history.records import Flow, Record, Usage
+from wgmap_chaos.history.records import Attempt, Flow, Record, Usage
 from wgmap_chaos.lab import shell
 from wgmap_chaos.lab.etcd.certificates import AUTHORITY, Authority
 from wgmap_chaos.lab.lab import Lab
@@ -29,16 +30,18 @@ from wgmap_chaos.workloads.readers import polling
 from wgmap_chaos.workloads.traffic import Course, Pair
 
 TENANT = "customer"
+NEIGHBOURS = "neighbour1", "neighbour2"
 HOSTS = BARE_HOSTS + 2  # the bare hosts that the lab needs
 WITHOUT_UDP = f"h{HOSTS}"
 READINGS_PER_S = 0.2
+HOLDER_CHECKS_PER_S = 0.5
 
 
 @asynccontextmanager
 async def served(
     lab: Lab, rate: float, record: Callable[[Record], None]
 ) -> AsyncIterator[list[Course]]:
-    """Set up the shared gateway and its tenant if the lab has spare hosts, and yield their flows.
+    """Set up the shared gateway and its tenants if the lab has spare hosts, and yield their flows.
 
     The servers' API must be open. Raises WgmapError.
     """
@@ -56,8 +59,13 @@ async def served(
         with suppress(UnavailableError):
             record(_usage(lab, next(servers)))
 
+    asked = itertools.cycle(lab.server_names)
+
+    def check() -> None:
+        record(_check_holders(gateway, next(asked)))
+
     try:
-        async with running(polling(read, READINGS_PER_S)):
+        async with running(polling(read, READINGS_PER_S), polling(check, HOLDER_CHECKS_PER_S)):
             yield courses
     finally:
         _copy_logs(gateway)
@@ -71,7 +79,8 @@ def _set_up(gateway: SharedGateway, rate: float) -> list[Course]:
     phone = gateway.add_tenant(TENANT, "--gateway-exit")
     shop = gateway.add_host(TENANT)
     kiosk = gateway.add_host(TENANT, "kiosk")
-    gateway.wait_until_serving(TENANT)
+    neighbours = {name: gateway.add_tenant(name, "--gateway-exit").netns for name in NEIGHBOURS}
+    gateway.wait_until_serving(TENANT, *NEIGHBOURS)
     lab = gateway.lab
     socket = lab.paths.socket(lab.plan.bare[BARE_HOSTS].name)
     shop.run(shell.program("wgmap-agent"), "exit-node", "use", NAME, f"--socket={socket}")
@@ -80,6 +89,7 @@ def _set_up(gateway: SharedGateway, rate: float) -> list[Course]:
         "shop": shop.name,
         "kiosk": kiosk.name,
         "www": gateway.internet.netns,
+        **neighbours,
     }
     destinations = {"shop": HOST_ADDRESS, "www": PUBLIC[0]}
     machines = tuple(machine.host.name for machine in gateway.machines)
@@ -94,7 +104,31 @@ def _set_up(gateway: SharedGateway, rate: float) -> list[Course]:
         course("kiosk", "shop", FLOW_PORT + 1, is_relayed=True),
         course("phone", "www", FLOW_PORT, gateways=machines, exit_bytes=IPV4_PACKET_BYTES),
         course("shop", "www", FLOW_PORT + 1, gateways=machines, exit_bytes=IPV4_PACKET_BYTES),
+        *(
+            course(name, "www", port, gateways=machines)
+            for port, name in enumerate(NEIGHBOURS, FLOW_PORT + 2)
+        ),
     ]
+
+
+def _check_holders(gateway: SharedGateway, server: str) -> Attempt:
+    """Check that a server names the one machine with the address as the holder of every tenant."""
+    begun = now()
+    seats = [machine.seat for machine in gateway.owners()]
+    try:
+        holders = gateway.holders(server)
+    except UnavailableError as error:
+        problem = str(error)
+    else:
+        is_right = len(seats) == 1 and holders == dict.fromkeys(gateway.phones, seats[0])
+        problem = "" if is_right else f"{server} names {holders}; the address is at seats {seats}"
+    return Attempt(
+        operation="the servers name the shared gateway's holder",
+        gateways=tuple(machine.host.name for machine in gateway.machines),
+        begun=begun,
+        ended=now(),
+        error=problem,
+    )
 
 
 def _usage(lab: Lab, server: str) -> Usage:
