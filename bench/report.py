@@ -37,10 +37,11 @@ def format_target(target: Target, series: Series) -> str:
     baseline = median(series[target.baseline, target.metric])
     verdict = "met" if target.is_met(series) else "MISSED"
     alternative = f", or {target.always_met_up_to:g}" if target.always_met_up_to else ""
-    return (
-        f"{verdict}: {target.case}: {target.metric} is {_format_value(value)}; the limit is"
-        f" {target.max_ratio:g} times {_format_value(baseline)} ({target.baseline}){alternative}"
-    )
+    limit = f"{target.max_ratio:g} times {_format_value(baseline)} ({target.baseline}){alternative}"
+    if target.baseline == target.case:
+        limit = f"{target.always_met_up_to:g}"
+    measured = f"{target.case}: {target.metric} is {_format_value(value)}"
+    return f"{verdict}: {measured}; the limit is {limit}"
 
 
 def _format_row(row: Sequence[str], widths: Sequence[int]) -> str:

@@ -21,6 +21,7 @@ from wgmap_chaos.lab.namespace import Namespace
 from wgmap_chaos.lab.topology import Engine, GroupOptions, Nat, NatGroup
 
 ROOT = Path(__file__).resolve().parent.parent
+TENANTS_VARIABLE = "WGMAP_BENCH_TENANTS"  # overrides the largest number of tenants
 T = TypeVar("T")
 
 

@@ -13,6 +13,10 @@ KERNEL_BACKEND = "the kernel's WireGuard"  # ends ``Origin.machine``, unless wir
 LOST = math.inf  # the latency of a request that was never answered
 
 
+class NotPublishedError(LookupError):
+    """The results of the benchmark that is named in the argument lack a case."""
+
+
 class Sample(NamedTuple):
     """One measured value. Repeated measurements have the same case and metric.
 
@@ -53,7 +57,8 @@ Series = dict[tuple[str, str], list[float]]  # values by case and metric, in ord
 class Target:
     """An upper limit for the median of a case, as a multiple of another case's in the same run.
 
-    Absolute limits would be useless, because machines differ by a factor of 2.5.
+    Machines differ by a factor of 2.5, so ``at_most`` suits only counts, sizes, and times for which
+    the documents promise a figure.
     """
 
     case: str
@@ -61,6 +66,11 @@ class Target:
     metric: str
     max_ratio: float
     always_met_up_to: float = 0.0  # in the metric's unit, for a baseline that is mostly noise
+
+    @classmethod
+    def at_most(cls, case: str, metric: str, limit: float) -> "Target":
+        """Return a target without a baseline; ``limit`` is in the metric's unit."""
+        return cls(case, case, metric, max_ratio=0, always_met_up_to=limit)
 
     def was_measured(self, series: Series) -> bool:
         """Return whether the run measured both the target's case and its baseline."""

@@ -4,7 +4,7 @@ Every agent has a control tunnel to every server, so an idle agent costs each se
 however many servers there are. Those costs are extended along a straight line through the two
 fleets with tunnels in the published case ``sizing`` of ``server_scale``. Contacts, moves and the
 messages of shared gateways cost as much as in the case ``batches`` of ``lookups``, because a server
-near its limit is busy. Contacts and polls are shared out among the servers; the others are not.
+near its limit is busy. Contacts are shared out among the servers; the others are not.
 
 The machines are sized for the busiest minute after one server's death. The survivors then also
 replace its subscriptions, which is several times their usual work for lookups. Several responders
@@ -17,16 +17,14 @@ process is woken less often per message. It knows nothing of the kernel's WireGu
 
 from collections.abc import Callable
 from enum import Enum, auto
-from functools import cache
+from functools import cache, partial
 from statistics import median
 from typing import NamedTuple
 
-from bench.samples import Series, group, read_published
-from wgmap.protocol.holding import HEARTBEAT_S
+from bench.samples import NotPublishedError, Series, group, read_published
 from wgmap.protocol.shared_gateways import SEATS
 from wgmap_agent.core.control.registration import MAX_RETRY_S
 from wgmap_agent.core.control.subscriptions import WANTED_SERVERS
-from wgmap_agent.gateway.client import POLL_INTERVAL_S
 from wgmap_chaos.run.fleet import CONTACTS_PER_HOUR, MOVES_PER_DAY, RENEWALS_PER_HOUR
 
 SMALL_RUN = 1_000  # agents
@@ -35,7 +33,6 @@ SERVER_PROCESSES = ("supervisor", "replica", "responder", "admin")
 PROCESSES = (*SERVER_PROCESSES, "wireguard-go")
 TENANTS_IN_LARGE_RUN = 100_000  # in ``large_cluster``
 ENGINES = ("embedded", "etcd")  # likewise
-TENANTS_MEASURED = 30  # in the case ``tenants`` of ``devices``
 RESPONDER_COUNTS = (1, 2, 4)  # in ``responders``
 
 # An average agent's rates are those of the scenario ``fleet``.
@@ -50,8 +47,8 @@ ADVISED_LOAD = 0.75  # of the busiest responder's core; beyond it, more responde
 HEADROOM = 2  # for the memory of subscriptions, and for a crowd after an outage
 MIN_CORES = 2
 MIN_MEMORY_GB = 2
-PAIR_TENANTS = 250  # the planned size of a shared gateway
-PAIR_CORES = 8  # of each of its machines
+PAIR_CORES = 16  # of each machine of a large shared gateway
+WORKER_TENANTS = 100  # the default of ``tenants_per_worker``
 
 
 class Phase(Enum):
@@ -88,11 +85,23 @@ class Needs(NamedTuple):
 
 
 class PairNeeds(NamedTuple):
-    """The resources that each machine of an idle shared gateway uses, and its time to fail over."""
+    """The resources that each machine of an idle shared gateway uses, and its times to recover."""
 
-    cores: float
-    memory_gb: float
-    failover_s: float
+    tenants: int
+    idle_cores: float
+    memory_gb: float  # with the kernel's share, and without wireguard-go
+    wireguard_go_gb: float
+    failover_s: float  # of all tenants
+    start_s: float  # likewise, on a machine that has none
+    worker_restart_s: float
+
+
+class IdleLoad(NamedTuple):
+    """The load of idle tenants of shared gateways on one server."""
+
+    agents: int  # their members
+    datagrams_per_s: float
+    responder_share: float  # of a single responder's core
 
 
 def requests_per_s(servers: int, phase: Phase) -> Requests:
@@ -115,12 +124,7 @@ def estimate(
     ``responders`` is one of RESPONDER_COUNTS. Several need many tenants of similar size.
     """
     scale = _published("server_scale")
-
-    def extrapolate(metric: str) -> float:
-        small = median(scale[f"sizing/idle/{SMALL_RUN:,} agents", metric])
-        large = median(scale[f"sizing/idle/{LARGE_RUN:,} agents", metric])
-        return large + (large - small) / (LARGE_RUN - SMALL_RUN) * (agents - LARGE_RUN)
-
+    extrapolate = partial(_idle_cost, agents=agents)
     others = [
         name
         for name in PROCESSES
@@ -209,31 +213,62 @@ def replica_limit(servers: int) -> int:
     return _agents_that_fill(lambda agents: estimate(agents, servers).replica_share)
 
 
-def idle_tenant_share(servers: int) -> float:
-    """Return the part of a single responder's core that an idle tenant of a shared gateway takes.
+def idle_tenant_load(tenants: int) -> IdleLoad:
+    """Return the load that idle tenants of shared gateways put on each server.
 
-    One of the servers is down.
+    Each tenant's members cost as much as idle agents. Their measured messages are added at the
+    price of a poll, although an idle agent sends some of them too. Raises NotPublishedError.
     """
-    heartbeats_per_s = len(SEATS) / HEARTBEAT_S
-    polls_per_s = len(SEATS) / POLL_INTERVAL_S / (servers - 1)
-    return heartbeats_per_s * _cost_s("heartbeat") + polls_per_s * _cost_s("poll")
+    agents = len(SEATS) * tenants
+    agents_share = (_idle_cost("responder load", agents) - _idle_cost("responder load", 0)) / 100
+    messages_per_s = tenants * _of_pair("idle", "messages of a tenant") / 60
+    return IdleLoad(
+        agents=agents,
+        datagrams_per_s=tenants * _of_pair("idle", "datagrams of a tenant") / 60,
+        responder_share=agents_share + messages_per_s * _cost_s("poll"),
+    )
+
+
+def measured_pair() -> PairNeeds:
+    """Return the figures of the largest pair that has run. Raises NotPublishedError.
+
+    Its two machines, their server and their devices shared the cores of one lab.
+    """
+    largest = partial(_of_pair, "largest")
+    return PairNeeds(
+        tenants=int(largest("tenants")),
+        idle_cores=largest("load") / 1e3,
+        memory_gb=(largest("memory") + largest("memory of the kernel")) / 1e3,
+        wireguard_go_gb=largest("memory of wireguard-go") / 1e3,
+        failover_s=max(
+            _of_pair("failover", "time"),
+            _of_pair("failover", "time until all devices have replies"),
+        ),
+        start_s=largest("time to add all"),
+        worker_restart_s=_of_pair("worker", "time"),
+    )
 
 
 def estimate_pair(tenants: int) -> PairNeeds:
     """Return the needs of a shared gateway with this many tenants, and PAIR_CORES in each machine.
 
-    A failover is mostly CPU time. In the lab both machines shared all cores, so each had
-    half of them.
+    All costs grow in proportion to those of ``measured_pair``, and the work divides evenly among
+    the cores. In the lab, the new holder had all cores for its failover, and each machine half of
+    them for its start. A worker uses one core, and is no larger on a larger pair.
+    Raises NotPublishedError.
     """
-    case = f"tenants/{TENANTS_MEASURED}"
-    measured = _published("devices")
-    origin = next(origin for sample, origin in read_published("devices") if sample.case == case)
-    lab_cores = int(origin.machine.split()[0])
-    failover_core_s = median(measured[case, "failover of all"]) * lab_cores / len(SEATS)
+    measured = measured_pair()
+    origin = next(each.origin for each in read_published("devices") if each.top_case == "tenants")
+    speed = PAIR_CORES / int(origin.machine.split()[0])
+    factor = tenants / measured.tenants
     return PairNeeds(
-        cores=tenants * median(measured[case, "processor time of a tenant"]) / 1e3,
-        memory_gb=tenants * median(measured[case, "memory of a tenant"]) / 1e3,
-        failover_s=failover_core_s * tenants / TENANTS_MEASURED / PAIR_CORES,
+        tenants=tenants,
+        idle_cores=factor * measured.idle_cores,
+        memory_gb=factor * measured.memory_gb,
+        wireguard_go_gb=factor * measured.wireguard_go_gb,
+        failover_s=factor * measured.failover_s / speed,
+        start_s=factor * measured.start_s / len(SEATS) / speed,
+        worker_restart_s=measured.worker_restart_s * WORKER_TENANTS / _of_pair("worker", "tenants"),
     )
 
 
@@ -250,6 +285,21 @@ def return_s(agents: int, rate: float) -> float:
 @cache
 def _published(benchmark: str) -> Series:
     return group(read_published(benchmark))
+
+
+def _idle_cost(metric: str, agents: int) -> float:
+    """Return a server's metric with idle agents, on the line through the two measured fleets."""
+    scale = _published("server_scale")
+    small = median(scale[f"sizing/idle/{SMALL_RUN:,} agents", metric])
+    large = median(scale[f"sizing/idle/{LARGE_RUN:,} agents", metric])
+    return large + (large - small) / (LARGE_RUN - SMALL_RUN) * (agents - LARGE_RUN)
+
+
+def _of_pair(step: str, metric: str) -> float:
+    """Return a figure of the case ``tenants`` of ``devices``. Raises NotPublishedError."""
+    if values := _published("devices").get((f"tenants/{step}", metric)):
+        return median(values)
+    raise NotPublishedError("devices")
 
 
 def _cost_s(kind: str, role: str = "responder") -> float:

@@ -1,124 +1,430 @@
-"""Tenants on one shared gateway, each with a connected device: their idle cost, and a failover.
+"""Tenants on one shared gateway: their cost, failovers, and the restart of a worker and a server.
 
-This is a case of the benchmark ``devices``. A tenant's cost is the growth of the holder's cost
-between two sizes, divided by the added tenants. It covers all processes of that machine, and leaves
-out the kernel's memory and threads.
+This is a case of the benchmark ``devices``. One pair with one server grows through three sizes. A
+tenant's cost is the growth of the holder's cost between the first two, divided by the added
+tenants. The largest size then meets the faults. The variable WGMAP_BENCH_TENANTS sets another one.
+
+Each tenant has an exit and an enrolled device. Only every DEVICE_SPACING-th device runs, because
+a lab's two cores must also carry both machines. The API is asked about all tenants.
 """
 
+import asyncio
+import json
+import os
+import re
 import time
-from collections.abc import Iterator
-from contextlib import ExitStack, suppress
+from collections.abc import AsyncIterator, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
+from pathlib import Path
 from typing import NamedTuple
 
 import psutil
 
-from bench.runner import Run
+from bench.runner import TENANTS_VARIABLE, Run
 from bench.samples import Sample, Target
 from bench.support.usage import cpu_s
+from wgmap.cli.api_client import Client
 from wgmap.clock import now
-from wgmap_chaos.lab.errors import LabError
+from wgmap.protocol.shared_gateways import SEATS
+from wgmap.wg.keys import PrivateKey
+from wgmap_chaos.faults import processes, servers
+from wgmap_chaos.lab import observation
+from wgmap_chaos.lab.inotify import raised_inotify_limit
 from wgmap_chaos.lab.lab import Lab
-from wgmap_chaos.lab.ping import REPLY, ping
-from wgmap_chaos.lab.shared_gateway import BARE_HOSTS, Machine, SharedGateway
-from wgmap_chaos.lab.topology import OVERLAY
+from wgmap_chaos.lab.shared_gateway import BARE_HOSTS, NAME, Machine, SharedGateway
+from wgmap_chaos.lab.topology import OVERLAY, PUBLIC
+from wgmap_chaos.lab.waiting import Deadline, until_true
+from wgmap_chaos.workloads.flow import FLOW_PORT, Flow
+from wgmap_cluster.config import ControlSection
 
-SIZES = 1, 10, 30
-GATEWAY_ADDRESS = OVERLAY[0][-255]  # the first one in each tenant's pool of devices
-SETTLE_S = 3.0
-IDLE_S = 20.0
-PING_OPTIONS = "-c1", "-i0.1", "-w120"  # until the first reply
+SIZES = 10, 110, 250
+DEVICE_SPACING = 5
+SERVER = "ms1"
+WIREGUARD = "wireguard-go"
+INTERFACES = 3  # of WireGuard, for a tenant on one machine
+CONCURRENT_REQUESTS = 4
+SETTLE_S = 5.0
+BASELINE_S = 20.0
+IDLE_S = 120.0  # long enough for a handshake, which WireGuard repeats every 120 s
+MOVES = 2  # there and back
+PACKETS_PER_S = 4.0  # of each running device, during the faults
+SUSPENSIONS = 2
+SILENCE_S = 2.0  # without an echo; then a device is cut off
+POLL_S = 0.25
+SLOW_POLL_S = 1.0
+TIMEOUT_S = 600.0  # It only ends a step that is stuck.
+# The fields of /proc/meminfo that the kernel cannot reclaim. VmallocUsed has the threads' stacks.
+KERNEL_MEMORY = "SUnreclaim", "PageTables", "Percpu", "VmallocUsed", "Shmem"
 TARGETS = [
-    Target(f"tenants/{SIZES[-1]}", f"tenants/{SIZES[1]}", metric, max_ratio=1.3)
-    for metric in ("memory of a tenant", "processor time of a tenant")
+    Target.at_most("tenants/idle", "datagrams of a tenant", 6),
+    Target.at_most("tenants/idle", "processor time of a tenant", 0.5),
+    Target.at_most("tenants/idle", "memory of a tenant", 4),
+    Target.at_most("tenants/move", "processor time for a tenant", 30),
+    Target.at_most("tenants/worker", "lost", 0),
+    Target.at_most("tenants/server", "lost", 0),
+    Target.at_most("tenants/suspension", "time", 2),
 ]
 
 
 class Cost(NamedTuple):
-    """The idle active gateway's CPU and memory use, and the idle cores that the lab leaves."""
+    """The resources that the idle holder uses, and what both machines send to the server."""
 
     tenants: int
-    memory_mb: float
-    cpu_ms_per_s: float
-    idle_cores: float
+    memory_mb: float  # unshared (USS), without wireguard-go
+    wireguard_mb: float
+    kernel_mb: float  # half of the whole lab's growth since it had no tenants
+    cpu_ms_per_s: float  # with wireguard-go
+    datagrams_per_minute: float  # on the underlay, so with WireGuard's handshakes and keepalives
+    messages_per_minute: float  # inside the control tunnels
+
+
+class CpuMeter:
+    """Measures the CPU time of a machine's processes since its creation, also of new processes."""
+
+    def __init__(self, machine: Machine) -> None:
+        self._machine = machine
+        self._before = self._read()
+
+    def used_s(self) -> float:
+        """Return the seconds used so far. A process that was killed meanwhile does not count."""
+        return sum(used - self._before.get(pid, 0.0) for pid, used in self._read().items())
+
+    def _read(self) -> dict[int, float]:
+        return {process.pid: used for process, used in _each_process(self._machine, cpu_s)}
 
 
 def measure(run: Run) -> Iterator[Sample]:
-    """Add tenants in steps, measure the active gateway after each, and then fail over."""
-    first, *sizes = run.size(SIZES, short=(1, 2, 3))
-    with Lab(servers=1, agents=0, hosts=BARE_HOSTS) as lab:
-        gateway = SharedGateway(lab)
-        gateway.set_up()
-        grow(gateway, first)
-        before = measure_cost(gateway, run)
-        for size in sizes:
-            grow(gateway, size)
-            after = measure_cost(gateway, run)
-            yield from compare(before, after)
-            before = after
-        yield Sample(str(before.tenants), "failover of all", fail_over(gateway), "s")
-
-
-def grow(gateway: SharedGateway, size: int) -> None:
-    """Add tenants up to a number, and wait until all their devices are connected."""
-    for number in range(len(gateway.phones), size):
-        gateway.add_tenant(f"tenant{number}")
-    gateway.wait_until_serving(*gateway.phones)
-    wait_for_replies(gateway)
-
-
-def wait_for_replies(gateway: SharedGateway) -> None:
-    """Let all devices ping their gateways at once, until each has a reply. Raises LabError."""
-    with ExitStack() as stack:
-        outputs = {
-            tenant: stack.enter_context(ping(phone.netns, str(GATEWAY_ADDRESS), *PING_OPTIONS))
-            for tenant, phone in gateway.phones.items()
-        }
-        for tenant, lines in outputs.items():
-            if not any(map(REPLY.search, lines)):
-                raise LabError(f"the device of {tenant} gets no reply\n{gateway.describe()}")
-
-
-def measure_cost(gateway: SharedGateway, run: Run) -> Cost:
-    """Measure the idle active gateway's CPU time and unshared memory (USS)."""
-    time.sleep(SETTLE_S)
-    processes = list(daemons_of(gateway.machines[0]))
-    started_at = now()
-    cpu_before_s = sum(map(cpu_s, processes))
-    idle = psutil.cpu_times_percent(interval=run.size(IDLE_S, short=2.0), percpu=True)
-    used_s = sum(map(cpu_s, processes)) - cpu_before_s
-    return Cost(
-        tenants=len(gateway.phones),
-        cpu_ms_per_s=1e3 * used_s / (now() - started_at),
-        memory_mb=sum(process.memory_full_info().uss for process in processes) / 1e6,
-        idle_cores=sum(core.idle for core in idle) / 100,
-    )
-
-
-def daemons_of(machine: Machine) -> Iterator[psutil.Process]:
-    """Yield the processes of a machine and its tenants, except for short-lived ones."""
-    for namespace in (machine.namespace, *map(machine.namespace_of, machine.problems())):
-        for pid in namespace.pids():
-            with suppress(psutil.NoSuchProcess):
-                process = psutil.Process(pid)
-                if process.name() not in {"ip", "nft"}:
-                    yield process
+    """Grow one pair in steps, and measure each. Raises LabError if a step is stuck."""
+    largest = int(os.environ.get(TENANTS_VARIABLE, run.size(SIZES[-1], short=7)))
+    first = min(SIZES[0], largest // 3)
+    second = min(SIZES[1], largest)
+    with (
+        raised_inotify_limit(largest * (len(SEATS) * INTERFACES + 1)),
+        Lab(servers=1, agents=0, hosts=BARE_HOSTS) as lab,
+    ):
+        pair = Pair(run, lab)
+        pair.grow(first)
+        baseline = pair.measure_cost(run.size(BASELINE_S, short=1.0))
+        yield from pair.measure_growth(second)
+        yield from compare(baseline, pair.measure_cost(run.size(IDLE_S, short=1.0)))
+        for _ in range(MOVES):
+            yield from pair.move_address()
+        pair.grow(largest)
+        yield from pair.measure_largest(run.size(BASELINE_S, short=1.0))
+        for fault in (pair.kill_worker, pair.reboot_server, pair.unplug_holder, pair.suspend):
+            yield from asyncio.run(fault())
 
 
 def compare(before: Cost, after: Cost) -> Iterator[Sample]:
     """Yield the cost of each tenant that was added between two measurements."""
-    case = str(after.tenants)
     added = after.tenants - before.tenants
-    cpu_ms_per_s = after.cpu_ms_per_s - before.cpu_ms_per_s
-    yield Sample(case, "memory of a tenant", (after.memory_mb - before.memory_mb) / added, "MB")
-    yield Sample(case, "processor time of a tenant", cpu_ms_per_s / added, "ms/s")
-    yield Sample(case, "idle", after.idle_cores, "cores")
+
+    def growth(field: str) -> float:
+        return float(getattr(after, field) - getattr(before, field)) / added
+
+    sample = partial(Sample, "idle")
+    yield sample("tenants before", before.tenants, "")
+    yield sample("tenants", after.tenants, "")
+    yield sample("memory of a tenant", growth("memory_mb"), "MB")
+    yield sample("memory of its wireguard-go", growth("wireguard_mb"), "MB")
+    yield sample("memory of the kernel for it", growth("kernel_mb"), "MB")
+    yield sample("processor time of a tenant", growth("cpu_ms_per_s"), "ms/s")
+    # The baseline is too short for rare datagrams, and a machine sends none of its own.
+    yield sample("datagrams of a tenant", after.datagrams_per_minute / after.tenants, "1/min")
+    yield sample("messages of a tenant", after.messages_per_minute / after.tenants, "1/min")
 
 
-def fail_over(gateway: SharedGateway) -> float:
-    """Unplug the active gateway; return the seconds from the address move to the last reply."""
-    holder, standby = gateway.machines
-    holder.namespace.ip("link", "set", holder.host.port.host, "down")
-    moved_at = now()
-    gateway.move_address(standby)
-    wait_for_replies(gateway)
-    return now() - moved_at
+class Pair:
+    """A lab's shared gateway, and the steps of the benchmark. Methods raise WgmapError."""
+
+    def __init__(self, run: Run, lab: Lab) -> None:
+        self._lab = lab
+        self._api = Client(lab.paths.socket(SERVER))
+        self._settle_s = run.size(SETTLE_S, short=1.0)
+        self._tenants: list[str] = []
+        self._gateway = SharedGateway(lab)
+        self._gateway.set_up()
+        self._holder, self._standby = self._gateway.machines
+        self._start_counting()
+        self._empty_kernel_mb = _kernel_mb()
+        self._growth_s = 0.0
+
+    # Growth
+
+    def grow(self, size: int) -> None:
+        """Add tenants up to a number, and wait until all are served and their devices connected."""
+        started_at = now()
+        numbers = range(len(self._tenants), size)
+        self._tenants += [f"tenant{number}" for number in numbers]
+        self._api.change("PATCH", f"/v1/gateways/{NAME}", {"max_tenants": size})
+        with ThreadPoolExecutor(CONCURRENT_REQUESTS) as pool:
+            list(pool.map(self._add_tenant, self._tenants[numbers.start :]))
+        for number in numbers:
+            if number % DEVICE_SPACING == 0:
+                tenant = self._tenants[number]
+                self._gateway.phones[tenant] = self._gateway.add_device(tenant, "--exit")
+        self._wait_until_served()
+        self._growth_s += now() - started_at
+        asyncio.run(self._wait_for_devices())
+
+    def measure_growth(self, size: int) -> Iterator[Sample]:
+        """Grow, and yield the holder's CPU time for the first start of a tenant."""
+        added = size - len(self._tenants)
+        meter = CpuMeter(self._holder)
+        self.grow(size)
+        yield Sample("start", "processor time for a tenant", 1e3 * meter.used_s() / added, "ms")
+
+    def _add_tenant(self, name: str) -> None:
+        """Add a tenant with a device that never connects, which places it on the gateway."""
+        api = Client(self._lab.paths.socket(SERVER))
+        networks = {"overlay": [str(OVERLAY[0])], "pool": [f"{OVERLAY[0][0]}/24"]}
+        api.change("POST", "/v1/tenants", {"name": name, "gateway_exit": True, **networks})
+        key = str(PrivateKey.generate().public)
+        api.change("POST", "/v1/devices", {"name": "spare", "tenant": name, "key": key})
+
+    # Idle cost
+
+    def measure_cost(self, seconds: float) -> Cost:
+        """Watch the idle pair for a time."""
+        time.sleep(self._settle_s)
+        meter = CpuMeter(self._holder)
+        counts_before = self._read_counts()
+        started_at = now()
+        time.sleep(seconds)
+        counts = self._read_counts()
+        elapsed_s = now() - started_at
+        used_s = meter.used_s()
+        per_minute = {
+            name: 60 * (counts[name] - counts_before[name]) / elapsed_s for name in counts
+        }
+        memory_mb, wireguard_mb = _memory_mb(self._holder)
+        return Cost(
+            tenants=len(self._tenants),
+            memory_mb=memory_mb,
+            wireguard_mb=wireguard_mb,
+            kernel_mb=(_kernel_mb() - self._empty_kernel_mb) / len(SEATS),
+            cpu_ms_per_s=1e3 * used_s / elapsed_s,
+            datagrams_per_minute=per_minute["datagrams"],
+            messages_per_minute=per_minute["messages"],
+        )
+
+    def measure_largest(self, seconds: float) -> Iterator[Sample]:
+        """Yield the size of the pair, the time for its growth, and the holder's whole cost."""
+        cost = self.measure_cost(seconds)
+        sample = partial(Sample, "largest")
+        yield sample("tenants", cost.tenants, "")
+        yield sample("running devices", len(self._gateway.phones), "")
+        yield sample("time to add all", self._growth_s, "s")
+        yield sample("memory", cost.memory_mb, "MB")
+        yield sample("memory of wireguard-go", cost.wireguard_mb, "MB")
+        yield sample("memory of the kernel", cost.kernel_mb, "MB")
+        yield sample("load", cost.cpu_ms_per_s, "ms/s")
+
+    def _start_counting(self) -> None:
+        server = self._lab.server(SERVER)
+        to_server = f'iifname "{server.underlay_port}" udp dport {ControlSection().port}'
+        rules = f"""table inet bench {{
+            counter datagrams {{ }}
+            counter messages {{ }}
+            chain count {{
+                type filter hook prerouting priority raw
+                {to_server} counter name datagrams
+                iifname "{server.control_interface}" counter name messages
+            }}
+        }}"""
+        self._lab.run(server.netns, "nft", rules)
+
+    def _read_counts(self) -> dict[str, int]:
+        argv = "nft", "--json", "list", "counters", "table", "inet", "bench"
+        items = json.loads(self._lab.run(self._lab.netns(SERVER), *argv))["nftables"]
+        counters = (item["counter"] for item in items if "counter" in item)
+        return {counter["name"]: counter["packets"] for counter in counters}
+
+    # Faults
+
+    def move_address(self) -> Iterator[Sample]:
+        """Fail over between two working machines, and yield the CPU time of the busier one."""
+        meters = [CpuMeter(machine) for machine in self._gateway.machines]
+        moved_at = self._fail_over()
+        self._wait_for_holder()
+        yield Sample("move", "time", now() - moved_at, "s")
+        time.sleep(self._settle_s)  # The work goes on after the claims, with the calls to devices.
+        used_s = max(meter.used_s() for meter in meters)
+        yield Sample("move", "processor time for a tenant", 1e3 * used_s / len(self._tenants), "ms")
+
+    async def kill_worker(self) -> list[Sample]:
+        """Kill the holder's first worker, and wait until its tenants' agents are registered."""
+        holder = self._holder
+        workers = holder.workers()
+        pid = workers[self._tenants[0]]
+        sockets = [holder.socket(tenant) for tenant, each in workers.items() if each == pid]
+        assert pid is not None, "the worker runs"
+        async with self._traffic() as flows:
+            await processes.kill([pid])
+            killed_at = now()
+            for path in sockets:
+                await asyncio.to_thread(
+                    self._wait, partial(_is_registered, path), f"{path} answers"
+                )
+            restart_s = now() - killed_at
+            used_s = cpu_s(psutil.Process(holder.workers()[self._tenants[0]]))
+            await asyncio.to_thread(self._wait_until_served)
+        return [
+            Sample("worker", "tenants", len(sockets), ""),
+            Sample("worker", "time", restart_s, "s"),
+            Sample("worker", "processor time for a tenant", 1e3 * used_s / len(sockets), "ms"),
+            *_losses("worker", flows),
+        ]
+
+    async def reboot_server(self) -> list[Sample]:
+        """Reboot the server, and wait until every member has a control tunnel to it again."""
+        server = self._lab.server(SERVER)
+
+        def are_all_back() -> bool:
+            argv = "wg", "show", server.control_interface, "latest-handshakes"
+            times = self._lab.run(server.netns, *argv).split()[1::2]
+            return len(times) - times.count("0") == len(SEATS) * len(self._tenants)
+
+        async with self._traffic() as flows:
+            await servers.power_off(self._lab, SERVER)
+            booted_at = now()
+            await asyncio.to_thread(self._lab.start_servers, SERVER)
+            await asyncio.to_thread(self._wait, are_all_back, "all members return", SLOW_POLL_S)
+            return_s = now() - booted_at
+            await asyncio.to_thread(self._wait_until_served)
+        return [Sample("server", "time", return_s, "s"), *_losses("server", flows)]
+
+    async def unplug_holder(self) -> list[Sample]:
+        """Unplug the holder, and time the failover from the move of the address."""
+        holder = self._holder
+        async with self._traffic() as flows:
+            holder.namespace.ip("link", "set", holder.host.port.host, "down")
+            moved_at = await asyncio.to_thread(self._fail_over)
+            await asyncio.to_thread(self._wait_for_holder)
+            claimed_s = now() - moved_at
+            resumed_at = await _first_echoes(flows, moved_at)
+        return [
+            Sample("failover", "time", claimed_s, "s"),
+            Sample("failover", "time until all devices have replies", resumed_at - moved_at, "s"),
+        ]
+
+    async def suspend(self) -> list[Sample]:
+        """Suspend devices that keep sending, and time their last packet from the request."""
+        samples = []
+        for tenant, phone in list(self._gateway.phones.items())[-SUSPENSIONS:]:
+            async with Flow(phone.netns, self._gateway.internet.netns, PUBLIC[0]) as flow:
+                await _first_echoes([flow], now())
+                asked_at = now()
+                path = f"/v1/peers/{phone.name}/suspend?tenant={tenant}"
+                await asyncio.to_thread(self._api.change, "POST", path)
+                await until_true(partial(_is_silent, flow), f"{phone.name} is cut off")
+            samples.append(Sample("suspension", "time", _last_arrival(flow) - asked_at, "s"))
+        return samples
+
+    def _fail_over(self) -> float:
+        """Move the address to the standby, and return the time at which the move began."""
+        self._holder, self._standby = self._standby, self._holder
+        moved_at = now()
+        self._gateway.move_address(self._holder)
+        return moved_at
+
+    # Waiting
+
+    @asynccontextmanager
+    async def _traffic(self) -> AsyncIterator[list[Flow]]:
+        """Let all running devices exchange packets with "the Internet" during the block."""
+        await self._wait_for_devices()
+        async with self._flows() as flows:
+            yield flows
+
+    async def _wait_for_devices(self) -> None:
+        async with self._flows() as flows:
+            await _first_echoes(flows, now())
+
+    @asynccontextmanager
+    async def _flows(self) -> AsyncIterator[list[Flow]]:
+        far = self._gateway.internet.netns
+        flows = [
+            Flow(phone.netns, far, PUBLIC[0], rate=PACKETS_PER_S, port=port)
+            for port, phone in enumerate(self._gateway.phones.values(), FLOW_PORT)
+        ]
+        async with AsyncExitStack() as stack:
+            yield [await stack.enter_async_context(flow) for flow in flows]
+
+    def _wait_until_served(self) -> None:
+        """Wait until the API says that both machines serve every tenant."""
+
+        def are_served() -> bool:
+            slots = self._api.get(f"/v1/gateways/{NAME}")["slots"]
+            return all((slot["state"], slot["problem"]) == ("served", None) for slot in slots)
+
+        self._wait(are_served, "the API shows all tenants as served", SLOW_POLL_S)
+        self._gateway.wait_until_serving(*self._tenants)
+
+    def _wait_for_holder(self) -> None:
+        wanted = dict.fromkeys(self._tenants, self._holder.seat)
+        self._wait(lambda: self._gateway.holders(SERVER) == wanted, "the API names the new holder")
+
+    def _wait(self, condition: Callable[[], bool], event: str, poll_s: float = POLL_S) -> None:
+        Deadline(TIMEOUT_S).wait(condition, lambda: f"{event}\n{self._gateway.describe()}", poll_s)
+
+
+async def _first_echoes(flows: list[Flow], since: float) -> float:
+    """Wait until each flow has an echo of a packet sent after ``since``; return the last's time."""
+
+    def first_echo(flow: Flow) -> float:
+        record = flow.record
+        return min(
+            (at for number, at in record.returned.items() if record.sent[number] > since),
+            default=0.0,
+        )
+
+    await until_true(lambda: all(map(first_echo, flows)), "all devices have replies", TIMEOUT_S)
+    return max(map(first_echo, flows))
+
+
+def _losses(case: str, flows: list[Flow]) -> Iterator[Sample]:
+    yield Sample(case, "sent", sum(len(flow.record.sent) for flow in flows), "packets")
+    yield Sample(case, "lost", sum(len(flow.record.lost) for flow in flows), "packets")
+
+
+def _last_arrival(flow: Flow) -> float:
+    return max(flow.record.echoed.values())
+
+
+def _is_silent(flow: Flow) -> bool:
+    return flow.record.sent[-1] > _last_arrival(flow) + SILENCE_S
+
+
+def _is_registered(socket: Path) -> bool:
+    return bool((observation.agent_status(socket) or {}).get("registered"))
+
+
+def _each_process(
+    machine: Machine, read: Callable[[psutil.Process], float]
+) -> Iterator[tuple[psutil.Process, float]]:
+    """Yield the processes of a machine and its tenants with a reading, unless they have ended."""
+    for pid in machine.pids():
+        with suppress(psutil.NoSuchProcess, OSError):
+            process = psutil.Process(pid)
+            yield process, read(process)
+
+
+def _memory_mb(machine: Machine) -> tuple[float, float]:
+    """Return the unshared memory (USS) of a machine without wireguard-go, and of wireguard-go."""
+
+    def total_mb(*, is_wireguard: bool) -> float:
+        def read(process: psutil.Process) -> float:
+            is_counted = (process.name() == WIREGUARD) == is_wireguard
+            return process.memory_full_info().uss if is_counted else 0
+
+        return sum(size for _, size in _each_process(machine, read)) / 1e6
+
+    return total_mb(is_wireguard=False), total_mb(is_wireguard=True)
+
+
+def _kernel_mb() -> float:
+    kibibytes = dict(re.findall(r"(\w+): +(\d+)", Path("/proc/meminfo").read_text()))
+    return sum(1024 * int(kibibytes[field]) for field in KERNEL_MEMORY) / 1e6

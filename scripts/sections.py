@@ -36,7 +36,8 @@ ROOT = Path(__file__).resolve().parent.parent
 sys.path.append(str(ROOT))  # The package bench is not installed.
 
 from bench import sizing  # noqa: E402
-from bench.samples import KERNEL_BACKEND, group, read_published  # noqa: E402
+from bench.samples import KERNEL_BACKEND, NotPublishedError, group, read_published  # noqa: E402
+from bench.tenants import TARGETS as PAIR_TARGETS  # noqa: E402
 
 SIZED_SERVERS = 3
 
@@ -57,6 +58,8 @@ class _Results:
         if top_cases:
             published = [record for record in published if record.top_case in top_cases]
         self._records = [record for record in published if record.sample.case.startswith(prefix)]
+        if not self._records:
+            raise NotPublishedError(benchmark)
         self._prefix = prefix
         self._series = group(self._records)
         self.cases = list(dict.fromkeys(case.removeprefix(prefix) for case, _ in self._series))
@@ -391,7 +394,7 @@ def _tenant_sizing() -> str:
 
 
 def _devices() -> str:
-    results = _Results("devices")
+    results = _Results("devices", top_cases=("first reply", "flood", "failover"))
     rows = []
     for case in results.cases:
         kind, *parts = case.split("/")
@@ -413,19 +416,48 @@ def _devices() -> str:
 
 def _tenants() -> str:
     results = _Results("devices", "tenants/")
-    rows = []
-    for size in results.cases:
-        memory_mb = results.median(size, "memory of a tenant")
-        cpu_ms = results.median(size, "processor time of a tenant")
-        idle = results.median(size, "idle")
-        rows.append(
-            (f"each further tenant, up to {size}", f"{memory_mb:.0f} MB, {cpu_ms:.1f} ms/s")
-        )
-        rows.append((f"idle cores with {size}, for the whole lab", f"{idle:.1f}"))
-    largest = results.cases[-1]
-    failover_s = results.median(largest, "failover of all")
-    rows.append((f"failover of all {largest}", f"{failover_s:.1f} s"))
-    return results.table(("measure", "result"), rows)
+    targets = {(target.case, target.metric): target.always_met_up_to for target in PAIR_TARGETS}
+
+    def row(title: str, step: str, metric: str, form: str) -> tuple[str, str, str]:
+        limit = targets.get((f"tenants/{step}", metric))
+        target = "" if limit is None else re.sub("{.*}", f"{limit:g}", form)
+        return title, form.format(results.median(step, metric)), target
+
+    def count(step: str, metric: str = "tenants") -> str:
+        return f"{results.median(step, metric):,.0f}"
+
+    def losses(step: str) -> tuple[str, str, str]:
+        return row(f"packets lost meanwhile, of {count(step, 'sent')}", step, "lost", "{:.0f}")
+
+    further = f"each further tenant from {count('idle', 'tenants before')} to {count('idle')}"
+    largest = f"{count('largest')} tenants"
+    devices = f"all {count('largest', 'running devices')} running devices"
+    cpu = "processor time for a tenant"
+    rows = (
+        row(f"memory of {further}", "idle", "memory of a tenant", "{:.1f} MB"),
+        row("its share of the kernel's memory", "idle", "memory of the kernel for it", "{:.1f} MB"),
+        row("the memory of its wireguard-go", "idle", "memory of its wireguard-go", "{:.1f} MB"),
+        row("its idle CPU time", "idle", "processor time of a tenant", "{:.2f} ms/s"),
+        row("CPU time of its first start", "start", cpu, "{:,.0f} ms"),
+        row("an idle tenant's datagrams", "idle", "datagrams of a tenant", "{:.1f} a minute"),
+        row("of those, messages to the server", "idle", "messages of a tenant", "{:.1f} a minute"),
+        row(f"CPU time of a tenant's failover, with {count('idle')}", "move", cpu, "{:.0f} ms"),
+        row("the API shows their new holders after", "move", "time", "{:.1f} s"),
+        row(f"adding {largest}, until all are served", "largest", "time to add all", "{:.0f} s"),
+        row(f"a killed worker's {count('worker')} tenants are back", "worker", "time", "{:.0f} s"),
+        losses("worker"),
+        row(f"the server reboots, until {largest} are back", "server", "time", "{:.0f} s"),
+        losses("server"),
+        row(f"failover of {largest}, as the API shows it", "failover", "time", "{:.1f} s"),
+        row(
+            f"until {devices} have replies",
+            "failover",
+            "time until all devices have replies",
+            "{:.1f} s",
+        ),
+        row("a suspended device is cut off", "suspension", "time", "{:.2f} s"),
+    )
+    return results.table(("measure", "result", "target"), rows)
 
 
 def _throughput(prefix: str) -> str:
@@ -603,23 +635,44 @@ def _first_limit() -> str:
 
 
 def _idle_tenants() -> str:
-    share = sizing.idle_tenant_share(SIZED_SERVERS)
-    rows = (
-        ("1", f"{100 * share:.3f} %"),
-        (f"{sizing.PAIR_TENANTS}, or one pair", f"{100 * share * sizing.PAIR_TENANTS:.0f} %"),
-        (f"about {round(1 / share, -2):,.0f}", "all of it"),
-    )
-    load = "load of a single responder, with one of three servers down (computed)"
-    return table(("idle tenants on all pairs", load), rows)
+    rows = []
+    for tenants in (1_000, SLOTS, 4 * SLOTS):
+        agents, datagrams_per_s, share = sizing.idle_tenant_load(tenants)
+        rows.append(
+            (f"{tenants:,}", f"{agents:,}", f"{datagrams_per_s:,.0f}", f"{100 * share:.0f} %")
+        )
+    load = "datagrams a second at each server", "load of a single responder"
+    return table(("idle tenants on all pairs (computed)", "count as agents", *load), rows)
 
 
 def _pair_size() -> str:
-    rows = []
-    for tenants in (100, sizing.PAIR_TENANTS):
-        cores, memory_gb, failover_s = sizing.estimate_pair(tenants)
-        rows.append((str(tenants), f"{cores:.1f}", f"{memory_gb:.0f} GB", f"{failover_s:.0f} s"))
-    failover = f"time for all to fail over, with {sizing.PAIR_CORES} cores"
-    return table(("idle tenants (computed)", "CPU cores in use", "memory in use", failover), rows)
+    def row(needs: sizing.PairNeeds, basis: str) -> tuple[str, ...]:
+        memory = f"{needs.memory_gb:.1f} GB", f"{needs.wireguard_go_gb:.1f} GB"
+        times = (
+            f"{needs.failover_s:.1f} s",
+            f"{needs.start_s / 60:.0f} min",
+            f"{needs.worker_restart_s:.0f} s",
+        )
+        return f"{needs.tenants:,}", *memory, f"{needs.idle_cores:.1f}", *times, basis
+
+    computed = f"**computed**, for {sizing.PAIR_CORES} cores"
+    rows = (
+        row(sizing.measured_pair(), "measured, in a lab"),
+        row(sizing.estimate_pair(SLOTS), computed),
+    )
+    use = "memory in use", "more with wireguard-go", "CPU cores in use"
+    times = "failover of all", "start of all", "restart of a worker"
+    return table(("idle tenants", *use, *times, "basis"), rows)
+
+
+def _pair_summary() -> str:
+    full = sizing.estimate_pair(SLOTS)
+    return (
+        f"The largest shared gateway that has run had {sizing.measured_pair().tenants:,} tenants."
+        f" By calculation, {SLOTS:,} idle ones use {full.memory_gb:.0f} GB and"
+        f" {full.idle_cores:.1f} cores on each machine, and fail over in {full.failover_s:.0f} s"
+        f" with {sizing.PAIR_CORES} cores.\n"
+    )
 
 
 def _returns() -> str:
@@ -726,7 +779,7 @@ def _limits() -> str:
         (
             "tenants of a shared gateway",
             f"{SLOTS:,}",
-            "[plan far fewer](../customers/shared-gateways.md#size)",
+            "`--max-tenants`; see [the sizing](../customers/shared-gateways.md#size)",
         ),
         ("hosts without UDP", f"{MAX_ADMITTED:,}", "fixed; each host connects to every server"),
         ("of those, of one tenant", f"{MAX_ADMITTED // TENANT_SHARE:,}", "fixed"),
@@ -789,6 +842,7 @@ SECTIONS: dict[str, Callable[[], str]] = {
     "first-limit": _first_limit,
     "idle-tenants": _idle_tenants,
     "pair-size": _pair_size,
+    "pair-summary": _pair_summary,
     "returns": _returns,
     "power-cut": _power_cut,
     "overload": _overload,
@@ -799,10 +853,17 @@ SECTIONS: dict[str, Callable[[], str]] = {
 }
 
 
+def _section(name: str) -> str:
+    try:
+        return SECTIONS[name]()
+    except NotPublishedError as error:
+        return f"The benchmark `{error}` has not yet published these figures.\n"
+
+
 def fill_sections(text: str) -> str:
     """Return a page's text with its generated sections brought up to date."""
     return re.sub(
         rf"(?s)(<!-- ({'|'.join(SECTIONS)}) -->).*?(<!-- /\2 -->)",
-        lambda match: f"{match[1]}\n\n{SECTIONS[match[2]]()}\n{match[3]}",
+        lambda match: f"{match[1]}\n\n{_section(match[2])}\n{match[3]}",
         text,
     )

@@ -32,7 +32,7 @@ import tomli_w
 from msgspec.structs import replace
 
 from bench.customers import rows
-from bench.runner import Run
+from bench.runner import TENANTS_VARIABLE, Run
 from bench.samples import Sample
 from bench.support.clients import create_host
 from bench.support.usage import Meter
@@ -62,7 +62,6 @@ from wgmap_cluster.state.rows import POLICY_CHUNK_BYTES, Cluster, Peer, PolicyPi
 from wgmap_cluster.stream.messages import SOCKET_NAME, Attach, Call, Returned, connect
 
 TENANTS = 100_000
-TENANTS_VARIABLE = "WGMAP_BENCH_TENANTS"
 FIRST = "ms1"
 SECOND = "ms2"
 STEP_TIMEOUT_S = 900.0  # It only ends a step that is stuck.

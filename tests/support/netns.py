@@ -131,18 +131,6 @@ def netbed(prefix: str) -> Iterator[Netbed]:
             yield bed
 
 
-@contextmanager
-def raised_inotify_limit(count: int) -> Iterator[None]:
-    """Raise the inotify limit for ``count`` more wireguard-go processes, which need one each."""
-    limit = Path("/proc/sys/fs/inotify/max_user_instances")
-    before = int(limit.read_text())
-    limit.write_text(str(before + count))
-    try:
-        yield
-    finally:
-        limit.write_text(str(before))
-
-
 def taken(take: Callable[[], T | None], what: str) -> T:
     """Wait until a non-blocking read returns something, and return it."""
 

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from support.netns import Namespace, Netbed, netbed, raised_inotify_limit
+from support.netns import Namespace, Netbed, netbed
 from support.signals import kill_remaining
 from support.waiting import TIMEOUT_S, eventually, wait_until
 from wgmap.addresses import Endpoint, control_address
@@ -23,6 +23,7 @@ from wgmap.net.iproute import Network
 from wgmap.wg.interface import Backend, InterfaceConfig, PeerConfig, WireGuardInterface
 from wgmap.wg.kernel import KernelBackend
 from wgmap.wg.keys import PrivateKey
+from wgmap_chaos.lab.inotify import raised_inotify_limit
 from wgmap_cluster.interfaces import control
 from wgmap_cluster.interfaces.control import ControlPeers
 from wgmap_cluster.interfaces.setup import TunnelSpec, ensure_interface

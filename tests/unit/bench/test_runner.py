@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from bench import __main__ as cli
-from bench import samples
+from bench import report, samples
 from bench.runner import Benchmark, Run
 from bench.samples import LOST, Sample, Target
 from wgmap_chaos.lab.errors import LabError
@@ -118,6 +118,13 @@ def test_lost_samples_never_meet_a_benchmark_target(
 def test_a_quantile_is_a_measured_value_and_is_not_interpolated() -> None:
     values = [3.0, 1.0, 2.0, 4.0]
     assert [samples.quantile(values, part) for part in (0.0, 0.5, 0.51, 1.0)] == [1, 2, 3, 4]
+
+
+@pytest.mark.parametrize(("value", "verdict"), [(6.0, "met"), (6.1, "MISSED"), (LOST, "MISSED")])
+def test_a_target_without_a_baseline_is_a_fixed_limit(value: float, verdict: str) -> None:
+    line = report.format_target(Target.at_most("idle", "rate", 6), {("idle", "rate"): [value]})
+    assert line.startswith(f"{verdict}: idle: rate is ")
+    assert line.endswith("; the limit is 6")
 
 
 def test_published_results_belong_to_existing_cases() -> None:
