@@ -5,6 +5,7 @@ them, and each component reads the one that concerns it.
 """
 
 from dataclasses import dataclass
+from math import inf
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,6 +21,9 @@ class Hosting:
     # Another stateful firewall may filter the control interface. Its conntrack entries then need
     # an empty datagram now and then.
     has_other_firewall: bool = True
+    # The memory for the peers' grants, and again for those of a gateway's pairs (``GrantMemory``).
+    # Beyond it, further peers get no rights, and the oldest pairs are evicted.
+    max_grant_bytes: float = inf
 
     def audit_interval_s(self, usual_s: float) -> float:
         """Return the seconds between two checks against other programs, given the usual ones."""

@@ -14,6 +14,7 @@ from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, 
 from dataclasses import dataclass, field
 from ipaddress import ip_address, ip_network
 from itertools import chain, islice, zip_longest
+from math import inf
 from typing import NamedTuple, TypeAlias
 
 from wgmap.addresses import IPAddress, IPNetwork
@@ -21,6 +22,7 @@ from wgmap.limits.fair_queue import FairQueue
 from wgmap.limits.token_bucket import Rate, RateLimiter
 from wgmap.protocol.devices import PairAnswer, PairQuery
 from wgmap.protocol.grants import NOTHING
+from wgmap_agent.core.grant_memory import GrantMemory
 from wgmap_agent.core.prefixes import PrefixTable, is_within
 from wgmap_agent.core.schedule import Timers
 from wgmap_agent.gateway.client import ServerClient
@@ -111,6 +113,8 @@ class Pairs:
 
     Attributes:
         grants: The rights of each known pair (``wgmap.protocol.grants``). Do not change it.
+        memory: That of those grants.
+        max_grant_bytes: Its quota, which counts as MAX_PAIRS does. The owner may set it at first.
     """
 
     def __init__(
@@ -126,6 +130,8 @@ class Pairs:
         ``host_at`` returns the owner of an address that no device has, or NOBODY.
         """
         self.grants: dict[Pair, str] = {}
+        self.memory = GrantMemory()
+        self.max_grant_bytes = inf
         self._client = client
         self._timers = timers
         self._counters = counters
@@ -345,7 +351,9 @@ class Pairs:
             sender.allowed.pop(pair, None)
             sender.denied.pop(pair, None)
             (sender.denied if text == NOTHING else sender.allowed)[pair] = None
+            self._drop_grants(pair)
             self.grants[pair] = text
+            self.memory.add(text)
             self._changed.add(pair)
             entry.matches = None  # The kernel gets a new element, with a new counter.
         self._released += self._take_packets(entry)
@@ -356,7 +364,7 @@ class Pairs:
             if len(pairs) > limit:
                 self._counters["pairs_evicted"] += 1
                 self._remove(next(iter(pairs)))
-        if len(self.grants) > MAX_PAIRS:
+        while len(self.grants) > MAX_PAIRS or self.memory.bytes > self.max_grant_bytes:
             largest = max(self._senders.values(), key=_Sender.count_pairs)
             count = min(EVICTION_BATCH, (largest.count_pairs() + 1) // 2)
             self._counters["pairs_evicted"] += count
@@ -368,8 +376,7 @@ class Pairs:
         sender = entry.sender
         sender.allowed.pop(pair, None)
         sender.denied.pop(pair, None)
-        if self.grants.pop(pair, None) is not None:
-            self._changed.add(pair)
+        self._drop_grants(pair)
         self._unasked.discard((sender, pair))
         self._asked.discard(pair)
         self._client.cancel(PairQuery(*pair))
@@ -379,6 +386,11 @@ class Pairs:
             self._by_address[address].remove(pair)
             if not self._by_address[address]:
                 del self._by_address[address]
+
+    def _drop_grants(self, pair: Pair) -> None:
+        if (text := self.grants.pop(pair, None)) is not None:
+            self.memory.remove(text)
+            self._changed.add(pair)
 
     def _take_packets(self, entry: _Entry) -> list[Packet]:
         waiting = entry.waiting

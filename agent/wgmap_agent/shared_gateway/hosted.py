@@ -16,10 +16,15 @@ from wgmap_agent.core.problems import Note
 from wgmap_agent.core.types import Status
 from wgmap_agent.daemon import serving
 from wgmap_agent.daemon.service import Service
-from wgmap_agent.shared_gateway import notes
+from wgmap_agent.shared_gateway import notes, tenant_bounds
 
 # A tenant's namespace has no other program, and no other firewall.
-HOSTING = Hosting(machine_decides_role=True, min_audit_interval_s=30.0, has_other_firewall=False)
+HOSTING = Hosting(
+    machine_decides_role=True,
+    min_audit_interval_s=30.0,
+    has_other_firewall=False,
+    max_grant_bytes=tenant_bounds.MAX_GRANT_BYTES,
+)
 SPLIT_BRAIN = "both machines have the floating address; let VRRP pass between them"
 
 

@@ -118,7 +118,7 @@ class Grant(NamedTuple):
         return f"{self.service}{source}{destination}{reply}"
 
 
-@lru_cache(maxsize=256)
+@lru_cache(maxsize=64)  # A result can take 640 KB.
 def parse_grants(text: str) -> tuple[Grant, ...]:
     """Parse space-separated grants. A grant in the syntax of a later version allows nothing."""
     grants = []

@@ -7,12 +7,15 @@ quorum and has an old policy.
 
 from collections import abc
 from dataclasses import replace
+from math import inf
 
 from wgmap.addresses import IPNetwork
 from wgmap.protocol.grants import EVERYTHING, NOTHING, common_grants
+from wgmap_agent.core.grant_memory import GrantMemory
 from wgmap_agent.core.types import Mapping, Saved
 
 REPLIES = "*,reply"  # all that the Internet may do. The exit enforces what we may open there.
+_COPIES = 4  # of a text: in the mapping, and three more while the state file is written
 
 
 def grants_of(mapping: Mapping, prefix: IPNetwork) -> str:
@@ -43,14 +46,23 @@ def gives_more(mapping: Mapping, other: Mapping) -> bool:
     return False
 
 
+def _texts(mapping: Mapping) -> abc.Collection[str]:
+    return mapping.grants.values() if mapping.grants else ()
+
+
 class AccessList:
     """The ACL from the mappings of all tunnels, with the changes that the packet filter lacks."""
 
-    def __init__(self, saved: Saved, internet: abc.Iterable[IPNetwork] = ()) -> None:
+    def __init__(
+        self, saved: Saved, internet: abc.Iterable[IPNetwork] = (), max_bytes: float = inf
+    ) -> None:
         """Start an ACL without peers, which admits replies from the ``internet`` prefixes.
 
-        Those are the prefixes that this host reaches through an exit node.
+        Those are the prefixes that this host reaches through an exit node. ``max_bytes`` is the
+        quota of ``memory``.
         """
+        self.memory = GrantMemory(_COPIES)
+        self._max_bytes = max_bytes
         self._saved = saved
         self._grants = dict.fromkeys(internet, REPLIES)
         self._restricted_peers = 0
@@ -66,9 +78,21 @@ class AccessList:
         """The grants of all prefixes that have a tunnel. Any other source has none."""
         return self._grants
 
+    def has_capacity(self, mapping: Mapping) -> bool:
+        """Return whether the ACL would stay within its quota of memory with a mapping's grants."""
+        texts = _texts(mapping)
+        for text in texts:
+            self.memory.add(text)
+        is_within_quota = self.memory.bytes <= self._max_bytes
+        for text in texts:
+            self.memory.remove(text)
+        return is_within_quota
+
     def add(self, mapping: Mapping) -> None:
         """Add the grants for a mapping's prefixes to the ACL. No other tunnel may have them."""
         self._restricted_peers += mapping.grants is not None
+        for text in _texts(mapping):
+            self.memory.add(text)
         for prefix in mapping.prefixes:
             self._grants[prefix] = grants_of(mapping, prefix)
             self._changed.add(prefix)
@@ -76,6 +100,8 @@ class AccessList:
     def remove(self, mapping: Mapping) -> None:
         """Remove the grants for a mapping's prefixes from the ACL, which must have them."""
         self._restricted_peers -= mapping.grants is not None
+        for text in _texts(mapping):
+            self.memory.remove(text)
         for prefix in mapping.prefixes:
             del self._grants[prefix]
             self._changed.add(prefix)

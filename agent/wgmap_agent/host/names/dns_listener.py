@@ -57,6 +57,8 @@ PIPELINING_RESERVE = 300
 MAX_PENDING = 256  # concurrent queries over UDP; more are dropped
 MAX_CONNECTIONS = 32  # over TCP; a further one evicts the oldest
 IDLE_TIMEOUT_S = 10.0  # for the next query of a connection (RFC 7766, section 6.2.3)
+# For each direction of a connection. Linux would allow megabytes to a client that never reads.
+TCP_BUFFER_BYTES = 16 << 10
 BATCH_SIZE = 1  # queries per iteration of the event loop: each delays packets by 0.3 ms
 CONTAINER_MARK = 0x77676E73  # of packets from containers; arbitrary, and set after all routing
 LENGTH_BYTES = 2  # before each message over TCP (RFC 1035, section 4.2.2)
@@ -215,6 +217,7 @@ class DnsSockets(ABC):
         sock.setsockopt(socket.IPPROTO_IP, socket.IP_TRANSPARENT, 1)
         if kind == socket.SOCK_STREAM:  # Connections of the last run may be in TIME_WAIT.
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            _limit_buffers(sock)
         self._restrict(sock)
         sock.bind((str(address), port))
         return sock
@@ -307,6 +310,13 @@ async def read_tcp_query(
         if length > MAX_BYTES or not admit():
             return None
         return await reader.readexactly(length)
+
+
+def _limit_buffers(listener: socket.socket) -> None:
+    """Bound the memory of a listener's connections, and the time for which closed ones keep it."""
+    listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, TCP_BUFFER_BYTES)
+    listener.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, TCP_BUFFER_BYTES)
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(IDLE_TIMEOUT_S * 1000))
 
 
 def _open_raw_sender(stack: AsyncExitStack) -> socket.socket:
