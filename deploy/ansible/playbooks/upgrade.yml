@@ -1,7 +1,7 @@
 ---
 # Brings all machines to common_version: one map server at a time, the leader last, then the shared
-# gateways, then the agents in batches. Stops at an unhealthy cluster, and at the first machine that
-# worked before its upgrade and fails after it. The same command resumes from there.
+# gateways, the active machines last, then the agents in batches. Stops at an unhealthy cluster, and at
+# the first machine that worked before its upgrade and fails after it. The same command resumes from there.
 - name: Validate the inventory
   import_playbook: validate.yml
 
@@ -93,11 +93,13 @@
             tasks_from: spare_last
           when: common_needs_package and shared_gateway_works
 
-        - name: Keep the machines that have failed out of the batches
+        - name: Put the standbys first, and leave out the machines that have failed
           ansible.builtin.add_host:
             name: "{{ item }}"
             groups: [shared_gateways_to_upgrade]
-          loop: "{{ ansible_play_hosts }}"
+          loop: >-
+            {{ ansible_play_hosts | map('extract', hostvars) | sort(attribute='shared_gateway_was_active')
+               | map(attribute='inventory_hostname') }}
           run_once: true
           changed_when: false
 

@@ -49,6 +49,7 @@ class StatusView(TypedDict):
     last_revocation: int  # its number; 0 if there is none
     mappings: int
     restoring: bool  # while a backup is being restored, agents cannot register
+    format_version: int  # of the state; release 0.3 reads only 1
 
 
 class DigestView(TypedDict):
@@ -139,6 +140,7 @@ class Status:
             "last_revocation": state.cluster.last_revocation,
             "mappings": counts.mappings,
             "restoring": facts.restoring,
+            "format_version": self._machine.version,
         }
 
     def show_counters(self) -> CountersView:

@@ -21,6 +21,12 @@ shared_gateway_client_networks: []
 # DNS servers for the Internet's names. If empty, those of the machine.
 shared_gateway_resolvers: []
 
+# How many tenants share a process; with 1, none do. If 0, the release's default.
+shared_gateway_tenants_per_worker: 0
+
+# How long an upgrade waits for the next tenant to be served, and for the address to move.
+shared_gateway_ready_timeout_s: 180
+
 shared_gateway_map_server_group: map_servers
 
 # Further keys of tenants.toml, such as megabits_per_s.

@@ -34,6 +34,16 @@ argument_specs:
         type: int
         default: 67
         description: The ID of the virtual router. Pairs on one link need different ones.
+      shared_gateway_tenants_per_worker:
+        type: int
+        default: 0
+        description: >-
+          How many tenants share a process; 0, the release's default. With 1 they are isolated as in release 0.3,
+          whose machines get the setting with their upgrade.
+      shared_gateway_ready_timeout_s:
+        type: int
+        default: 180
+        description: How long an upgrade waits for the next tenant to be served, and for the address to move.
       shared_gateway_map_server_group:
         type: str
         default: map_servers

@@ -52,6 +52,7 @@
     mode: "0600"
   when: shared_gateway_ca_file != ''
 
+# The machine forwards the tenants' ports, so the first rule opens those of all slots.
 - name: Open the firewall
   wgmap.rollout.firewall:
     owner: wgmap-tenants

@@ -1,5 +1,5 @@
 ---
-# This waits for no tenant, because any tenant could then block an upgrade.
+# This waits for no tenant, because any tenant could then block a deployment.
 - name: Wait until the supervisor has no problem
   ansible.builtin.command:
     argv: [wgmap-agent, --json, tenants]

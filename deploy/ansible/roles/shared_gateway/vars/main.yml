@@ -8,6 +8,16 @@ shared_gateway_other_machines: >-
   {{ groups.shared_gateways | difference([inventory_hostname]) | sort | map('extract', hostvars)
      | selectattr('shared_gateway_address', 'equalto', shared_gateway_address) | map(attribute='inventory_hostname') }}
 
+# From the last run of status.yml.
+shared_gateway_state: "{{ shared_gateway_status | wgmap.rollout.printed_status }}"
+shared_gateway_is_well: "{{ shared_gateway_state.problems | default(none) == [] }}"
+shared_gateway_is_active: "{{ shared_gateway_state.has_address | default(false) is true }}"
+shared_gateway_tenants: "{{ shared_gateway_state.tenants | default([]) }}"
+
+# Release 0.3 has no workers. An upgrade from it, or a rollback to it, makes all tenants' namespaces anew.
+shared_gateway_wants_0_3: "{{ common_version is match('0[.]3[.]') }}"
+shared_gateway_has_0_3: "{{ common_machine.packages['wgmap-agent'] | default(common_version) is match('0[.]3[.]') }}"
+
 # The parts of tenants.toml, by the variable that decides each. An empty string means unset.
 shared_gateway_file_parts:
   shared_gateway_name: {gateway: "{{ shared_gateway_name }}", token_file: /etc/wgmap/tenants.token}
@@ -18,4 +28,6 @@ shared_gateway_file_parts:
   shared_gateway_ca_file: {ca_file: "{{ shared_gateway_ca_file and '/etc/wgmap/tenants.crt' }}"}
   shared_gateway_client_networks: {client_networks: "{{ shared_gateway_client_networks or '' }}"}
   shared_gateway_resolvers: {resolvers: "{{ shared_gateway_resolvers or '' }}"}
+  shared_gateway_tenants_per_worker:
+    tenants_per_worker: "{{ '' if shared_gateway_has_0_3 else shared_gateway_tenants_per_worker | int or '' }}"
   shared_gateway_settings: "{{ shared_gateway_settings }}"
