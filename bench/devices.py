@@ -8,7 +8,7 @@ import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
 
-from bench import tenants
+from bench import machine_table, tenants
 from bench.first_reply import transit_s
 from bench.runner import Benchmark, Run
 from bench.samples import Sample, Target, first_reply_sample
@@ -174,6 +174,7 @@ BENCHMARK = Benchmark(
         "flood": measure_flood,
         "failover": measure_failover,
         "tenants": tenants.measure,
+        "table": machine_table.measure,
     },
     targets=[
         *(
@@ -187,5 +188,6 @@ BENCHMARK = Benchmark(
         ),
         Target("flood/flooded", "flood/quiet", "lost", max_ratio=0),
         *tenants.TARGETS,
+        *machine_table.TARGETS,
     ],
 )

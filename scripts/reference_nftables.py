@@ -20,7 +20,7 @@ from wgmap_agent.gateway.settings import make_settings
 from wgmap_agent.host import desired
 from wgmap_agent.host.firewall import access_filter, connections
 from wgmap_agent.host.firewall.table import HOST_SETS
-from wgmap_agent.shared_gateway import machine_rules, machine_table
+from wgmap_agent.shared_gateway import machine_rules, machine_table, tenant_elements
 from wgmap_cluster.config import ControlSection, MeshSection
 from wgmap_cluster.interfaces import firewall
 from wgmap_cluster.interfaces.setup import TunnelSpec
@@ -176,8 +176,10 @@ def _machine() -> Example:
     )
     epochs = {machine_rules.Tenant("TENANT", slot=1, has_exit=True): "EPOCH"}
     limits = connections.read_limits(machine_table.FOR_EXITS, machine.shares.connections)
-    text = machine_rules.unknown_sessions(()) + machine_rules.render(
-        machine, epochs, [UPLINK], limits
+    text = (
+        machine_rules.unknown_sessions(())
+        + tenant_elements.declarations(epochs)
+        + machine_rules.render(machine, [UPLINK], limits)
     )
     description = "It has one tenant. More tenants add elements and counters, but no rules."
     return Example("Machine of a shared gateway", description, {f"inet {machine_table.NAME}": text})

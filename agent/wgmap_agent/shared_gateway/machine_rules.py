@@ -6,13 +6,13 @@ data tunnels and its control tunnels, which are translated without conntrack. It
 *exit*: NAT to the Internet.
 
 The key of all limits and counters is the tenant's address on its link, so the number of rules does
-not grow with the tenants. Only a counting rule admits a packet, so no traffic of a tenant escapes
-the accounting.
+not grow with the tenants: a tenant is only elements of sets (``tenant_elements``). Only a counting
+rule admits a packet, so no traffic of a tenant escapes the accounting.
 
 docs/internals/packet-filter.md lists the allowed flows. Start reading at ``render``.
 """
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable
 from ipaddress import IPv4Address, ip_network
 from typing import NamedTuple
 
@@ -27,9 +27,9 @@ from wgmap.net.nftables.syntax import (
     chain,
     dynamic_set,
 )
-from wgmap.net.nftables.text_rules import static_map, twinned
+from wgmap.net.nftables.text_rules import twinned
 from wgmap.protocol import nat_probe, search
-from wgmap.protocol.shared_gateways import LINK_NETWORK, SLOTS, ports_of
+from wgmap.protocol.shared_gateways import LINK_NETWORK
 from wgmap_agent.host.firewall import connections
 from wgmap_agent.host.firewall.chains import COOKIE_BURST, COOKIE_HANDSHAKES, FIRST_PRIORITY
 from wgmap_agent.host.firewall.masquerade import EXIT_PORTS
@@ -43,7 +43,7 @@ SESSION_S = 200  # WireGuard uses a session for 180 s at most.
 # New sessions at one port of a tenant. The set has capacity for those of all slots.
 ENTRIES_PER_S = 100
 ENTRY_BURST = 10_000
-_MAX_ENTRIES = 1 << 27
+_MAX_ENTRIES = 1 << 29
 # The machine has one buffer for all incomplete packets.
 FRAGMENTS_PER_S = 20
 FRAGMENT_BURST = 100
@@ -57,7 +57,8 @@ SERVER_COOKIES_PER_S = 1  # likewise, of COOKIE_HANDSHAKES
 _EXIT_SENDER_S = 100  # after its last packet
 _LINKS = f'"{LINK_PREFIX}*"'
 _ADMITTED = 0x0080_0000  # a bit of the packet's mark
-_EXIT_SENDERS = PrefixSet("exits", 4, 32)
+# The set "exits4_32" of release 0.3 is too small for all slots, and older kernels cannot resize it.
+_EXIT_SENDERS = PrefixSet("senders", 4, 32)
 _ICMP_ERROR = ICMP_ERRORS[0]
 # Fields of WireGuard's messages. A handshake announces an index, and the session's data carry it.
 _TYPE = "@th,64,8"
@@ -114,26 +115,22 @@ class Machine(NamedTuple):
 
 def render(
     machine: Machine,
-    epochs: Mapping[Tenant, str],
     connected: Collection[IPNetwork],
     limits: connections.Limits,
 ) -> str:
-    """Return the machine's nftables table as nft text, without the counters' declarations.
-
-    ``epochs`` maps every tenant to the random ID that is part of its counters' names.
-    """
+    """Return the machine's nftables table as nft text, without the sets of ``tenant_elements``."""
     floating = ip_network(machine.floating_address)
     closed = [each for each in (*NON_PUBLIC, *connected, floating) if each.version == 4]
     return (
         _isolation_chains()
-        + _translation_chains(machine, epochs)
+        + _translation_chains(machine)
         + _session_chains()
         + _port_chains(machine, closed)
         + _device_chains(machine.shares)
-        + _exit_chains(machine, epochs, closed)
+        + _exit_chains(machine, closed)
         + _resolver_chains(machine.resolvers)
         + connections.chains(f"{LINK_PREFIX}*", [_EXIT_SENDERS], (), limits)
-        + "".join(_counting_chain(counter, epochs) for counter in COUNTERS)
+        + "".join(map(_counting_chain, COUNTERS))
         + chain("admit", f"meta mark set meta mark | {_ADMITTED:#x} accept")
         + base_chain(
             "forward",
@@ -152,11 +149,6 @@ def render(
             "isolate_sources", "isolate_input", "isolate_output", "isolate_forward", "exit_source"
         )
     )
-
-
-def counter_name(counter: str, tenant_id: str, epoch: str) -> str:
-    """Return the kernel's name for one of a tenant's COUNTERS."""
-    return f"{counter}/{tenant_id}/{epoch}"
 
 
 def unknown_sessions(tenants: Iterable[Tenant]) -> str:
@@ -215,11 +207,8 @@ def _isolation_chains() -> str:
     )
 
 
-def _translation_chains(machine: Machine, tenants: Collection[Tenant]) -> str:
+def _translation_chains(machine: Machine) -> str:
     """Return the chains for stateless NAT of each tenant's three UDP ports."""
-    devices = {tenant.address: ports_of(tenant.slot).devices for tenant in tenants}
-    data = {tenant.address: ports_of(tenant.slot).data for tenant in tenants}
-    control = {tenant.address: ports_of(tenant.slot).control for tenant in tenants}
     own = machine.own_address
     floating = machine.floating_address
 
@@ -230,22 +219,12 @@ def _translation_chains(machine: Machine, tenants: Collection[Tenant]) -> str:
         set_port = f"udp sport set ip saddr map @{port}_ports"
         return f"udp sport {inner_port} {set_port} ip saddr set {own} accept"
 
-    sources = (
-        f"{address} . {port}"
-        for address, device_port in devices.items()
-        for port in (device_port, DATA_PORT, CONTROL_PORT)
-    )
     meters = Meters()
     too_many = meters.over_rate(
         "fragments", "ip saddr", PacketRate(FRAGMENTS_PER_S, FRAGMENT_BURST)
     )
     return (
         meters.declarations()
-        + _dnat_map("device_port_owners", devices)
-        + _dnat_map("data_port_owners", data)
-        + _dnat_map("control_port_owners", control)
-        + _snat_map("data_ports", data)
-        + _snat_map("control_ports", control)
         + base_chain(
             "before_reassembly",
             "prerouting",
@@ -257,7 +236,7 @@ def _translation_chains(machine: Machine, tenants: Collection[Tenant]) -> str:
         + chain(
             "from_tenant",
             "fib daddr type != unicast drop",
-            _lookup("ip saddr . udp sport", sources, "notrack accept"),
+            "ip saddr . udp sport @tenant_ports notrack accept",
             "jump resolver_request",
             "goto exit_request",
         )
@@ -288,18 +267,6 @@ def _translation_chains(machine: Machine, tenants: Collection[Tenant]) -> str:
             comment="Stateless SNAT for the UDP ports of tenants",
         )
     )
-
-
-def _dnat_map(name: str, ports: Mapping[IPv4Address, int]) -> str:
-    """Declare a map from the machine's UDP ports to the addresses of their tenants."""
-    elements = (f"{port} : {address}" for address, port in ports.items())
-    return static_map(name, "inet_service : ipv4_addr", SLOTS, elements)
-
-
-def _snat_map(name: str, ports: Mapping[IPv4Address, int]) -> str:
-    """Declare a map from the addresses of tenants to their UDP ports on the machine."""
-    elements = (f"{address} : {port}" for address, port in ports.items())
-    return static_map(name, "ipv4_addr : inet_service", SLOTS, elements)
 
 
 def _session_chains() -> str:
@@ -432,21 +399,19 @@ def _device_chains(shares: Shares) -> str:
     )
 
 
-def _exit_chains(machine: Machine, tenants: Iterable[Tenant], closed: Collection[IPNetwork]) -> str:
+def _exit_chains(machine: Machine, closed: Collection[IPNetwork]) -> str:
     """Return the chains that lead tenants to the Internet, and admit only its replies."""
-    exits = [str(tenant.address) for tenant in tenants if tenant.has_exit]
-    own_connections = (f"{address} . {address}" for address in exits)
     apis = (f"{address} . {port}" for address, port in machine.apis)
     ports = f"{EXIT_PORTS[0]}-{EXIT_PORTS[-1]}"
     return (
-        dynamic_set(_EXIT_SENDERS.name, "type ipv4_addr", _EXIT_SENDER_S, size=2 * SLOTS)
+        dynamic_set(_EXIT_SENDERS.name, "type ipv4_addr", _EXIT_SENDER_S)
         + chain(
             "exit_request",
             *address_rules("daddr", closed, "drop"),
             "meta l4proto != { tcp, udp, icmp } drop",
             # The API limits handshakes by source, and a tenant would use up the supervisor's.
             _lookup("ip daddr . tcp dport", apis, "drop"),
-            _lookup("ip saddr", exits, f"update @{_EXIT_SENDERS.name} {{ ip saddr }} accept"),
+            f"ip saddr @exit_tenants update @{_EXIT_SENDERS.name} {{ ip saddr }} accept",
             "drop",
         )
         + _server_chain("exit_requests", machine.servers)
@@ -459,10 +424,10 @@ def _exit_chains(machine: Machine, tenants: Iterable[Tenant], closed: Collection
             "ct status dnat drop",
             "jump exit_requests",
             # An ICMP error belongs to the connection that it quotes, which may be another tenant's.
-            _lookup("ip saddr . ct original ip saddr", own_connections, "goto exit_out"),
+            "ip saddr . ct original ip saddr @own_connections goto exit_out",
             "drop",
         )
-        + chain("to_exit", _lookup("ct direction reply ip daddr", exits, "goto exit_in"), "drop")
+        + chain("to_exit", "ct direction reply ip daddr @exit_tenants goto exit_in", "drop")
         + base_chain(
             "exit_source",
             "postrouting",
@@ -505,14 +470,9 @@ def _share_chain(flow: str, shares: Shares, *rules: str) -> str:
     return meters.declarations() + chain(flow, f"{too_many} drop", f"{too_much} drop", *rules)
 
 
-def _counting_chain(counter: str, epochs: Mapping[Tenant, str]) -> str:
-    names = (
-        f'{tenant.address} : "{counter_name(counter, tenant.id, epoch)}"'
-        for tenant, epoch in epochs.items()
-    )
-    counters = static_map(f"{counter}_counters", "ipv4_addr : counter", SLOTS, names)
+def _counting_chain(counter: str) -> str:
     count = f"counter name {_tenant_field(counter)} map @{counter}_counters goto admit"
-    return counters + chain(f"count_{counter}", count)
+    return chain(f"count_{counter}", count)
 
 
 def _tenant_field(flow: str) -> str:

@@ -2,25 +2,35 @@
 
 The table stays while the supervisor is stopped. A counter's name contains a random ID, its *epoch*.
 A counter that was lost is recreated with another epoch, so that readers can tell that it restarted.
+
+A change of one tenant is one small transaction. Only the start, new rules and a repair write the
+whole table, which is one transaction too. So a packet never meets half of a tenant's elements.
 """
 
+import errno
 import secrets
 import threading
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
+from contextlib import closing
 from fractions import Fraction
+from ipaddress import IPv4Network
 
 from wgmap.net import link_routes
+from wgmap.net.errors import NetworkError, suppress_errno
 from wgmap.net.nftables import nftrules, nftsets
-from wgmap.net.nftables.text_rules import Rules
-from wgmap.protocol.shared_gateways import SLOTS, TenantBytes
+from wgmap.net.nftables.keeper import Keeper
+from wgmap.net.nftables.nftmaps import StaticElement
+from wgmap.net.nftables.text_rules import OTHER_RULES, Rules
+from wgmap.protocol.shared_gateways import LINK_NETWORK, TenantBytes
 from wgmap.wg.process import exists
 from wgmap_agent.core.problems import Note
 from wgmap_agent.host.desired import MAX_LINK_ROUTES
 from wgmap_agent.host.firewall import connections, drops
-from wgmap_agent.shared_gateway import machine_rules
+from wgmap_agent.shared_gateway import machine_rules, tenant_elements
 from wgmap_agent.shared_gateway.addresses import link_of
-from wgmap_agent.shared_gateway.machine_rules import COUNTERS, Machine, Tenant, counter_name
+from wgmap_agent.shared_gateway.machine_rules import COUNTERS, Machine, Tenant
+from wgmap_agent.shared_gateway.tenant_elements import counter_names
 
 NAME = "wgmap_tenants"
 MODULES = (
@@ -28,6 +38,8 @@ MODULES = (
     " nft_numgen and nft_objref"
 )
 FOR_EXITS = Fraction(7, 8)  # of the machine's table of connections
+NFT_TIMEOUT_S = 3.0  # of each of two attempts; changes of tenants wait meanwhile
+NFT_TIMEOUT_PER_TENANT_S = 0.005  # in addition; about ten times what nft needs
 _QUOTA_WHY = "a quota of this machine is used up, by this tenant or by all tenants together"
 _QUOTA_FIX = (
     "look for a scan among the tenant's devices and sites; if the load is normal, raise"
@@ -45,17 +57,22 @@ class MachineTable(Rules):
     After an error the table remembers what was asked, and the next ``repair`` completes it.
     """
 
-    # The supervisor's event loop waits for nft, and failovers with it. It repeats a failed ``fit``.
-    _timeouts_s = (3.0, 3.0)
+    _timeouts_s = (NFT_TIMEOUT_S, NFT_TIMEOUT_S)
 
     def __init__(self) -> None:
         """Open the sockets. ``close`` leaves the table in place."""
         super().__init__(NAME, MODULES)
-        self._initial_state = ""  # declarations that are written with the rules, but not compared
-        self._linked: list[Tenant] = []  # the tenants that may have WireGuard sessions
         self._lock = threading.RLock()
+        # To compare a large table takes a second, so ``repair`` does that only after an event. The
+        # event loop reads the events of ``keeper``, so this is a second subscription.
+        self._tampering = self.resources.enter_context(closing(Keeper()))
+        self._tampering.watch(NAME, own_ports=[self._reader.port])
         self._machine: Machine | None = None
         self._tenants: dict[int, Tenant] = {}  # by slot
+        self._rules: str | None = None  # in the kernel; None if the whole table must be written
+        self._epochs: dict[Tenant, str] = {}  # of the tenants in the kernel
+        self._ended: dict[str, TenantBytes] = {}  # removed tenants' counters, until returned
+        self._initial_state = ""  # declarations that are written with the rules, but not compared
 
     def fit(self, machine: Machine, tenants: Iterable[Tenant]) -> dict[str, TenantBytes]:
         """Make the nftables table serve exactly these tenants; return removed ones' last counters.
@@ -63,7 +80,7 @@ class MachineTable(Rules):
         It writes only what differs. The caller enables IPv4 forwarding.
         """
         with self._lock:
-            self._tenants = {tenant.slot: tenant for tenant in tenants}
+            self._change(dict.fromkeys(self._tenants) | {each.slot: each for each in tenants})
             return self.repair(machine)
 
     def change(self, tenants: Mapping[int, Tenant | None]) -> dict[str, TenantBytes]:
@@ -72,9 +89,8 @@ class MachineTable(Rules):
         Call it after a former tenant's link is gone, and before a new tenant's link is made.
         """
         with self._lock:
-            merged = {**self._tenants, **tenants}
-            self._tenants = {slot: tenant for slot, tenant in merged.items() if tenant}
-            return self.repair()
+            self._change(tenants)
+            return self.repair() if self._rules is None else self._take_ended()
 
     def repair(self, machine: Machine | None = None) -> dict[str, TenantBytes]:
         """Undo other programs' changes, and follow the machine's networks and a new ``machine``.
@@ -83,33 +99,16 @@ class MachineTable(Rules):
         """
         with self._lock:
             self._machine = machine or self._machine
-            return self._write(self._machine, self._tenants.values()) if self._machine else {}
-
-    def _write(self, machine: Machine, tenants: Iterable[Tenant]) -> dict[str, TenantBytes]:
-        found = self.read_counters()
-        counters = {
-            tenant: found.get(tenant.id, TenantBytes(epoch=secrets.token_hex(8)))
-            for tenant in sorted(tenants)
-        }
-        epochs = {tenant: counted.epoch for tenant, counted in counters.items()}
-        values = {
-            counter_name(counter, tenant.id, counted.epoch): getattr(counted, counter)
-            for tenant, counted in counters.items()
-            for counter in COUNTERS
-        }
-        self._linked = [tenant for tenant in counters if exists(link_of(tenant.slot).name)]
-        unrecorded = [tenant for tenant in self._linked if tenant.id not in found]
-        self._initial_state = machine_rules.unknown_sessions(unrecorded)
-        # An existing counter keeps its value. These values matter if a flush precedes the write.
-        for name, value in values.items():
-            self._initial_state += f"counter {name} {{ packets 0 bytes {value} }}\n"
-        routes = link_routes.read(MAX_LINK_ROUTES + 3 * SLOTS)
-        connected = [route.prefix for route in routes if route.is_connected]
-        limits = connections.read_limits(FOR_EXITS, machine.shares.connections)
-        self.repair_rules(machine_rules.render(machine, epochs, connected, limits))
-        removed = found.keys() - {tenant.id for tenant in counters}
-        # A recreated table has lost these counters, and then the earlier reading is the last.
-        return {tenant_id: found[tenant_id] for tenant_id in removed} | self._take_counters(removed)
+            if self._machine is None:
+                return {}
+            rules = _render(self._machine)
+            is_current = rules == self._rules
+            self._rules = None  # An error below must not lose the event.
+            is_suspect = self._tampering.is_repair_due()
+            if not is_current or (is_suspect and self.read_rules() in (None, OTHER_RULES)):
+                self._write_all(rules)
+            self._rules = rules
+            return self._take_ended()
 
     def read_counters(self) -> dict[str, TenantBytes]:
         """Return each tenant's traffic counters, in bytes of whole IP packets, by tenant ID."""
@@ -143,21 +142,96 @@ class MachineTable(Rules):
 
     def remove(self) -> None:
         """Remove the table. The tenants' links must be gone."""
-        self.write_rules(None)
+        with self._lock:
+            self._rules = None
+            self.write_rules(None)
 
-    def _take_counters(self, tenant_ids: set[str]) -> dict[str, TenantBytes]:
-        """Delete the counters of former tenants, and return their values."""
-        if not tenant_ids:
-            return {}
-        final = {key: value for key, value in self.read_counters().items() if key in tenant_ids}
-        for tenant_id, counted in final.items():
-            names = (counter_name(counter, tenant_id, counted.epoch) for counter in COUNTERS)
-            nftsets.commit(self._reader, {NAME: [nftrules.delete_counter(name) for name in names]})
-        return final
+    def _change(self, tenants: Mapping[int, Tenant | None]) -> None:
+        """Record the slots' tenants, and change their elements unless the table needs a repair."""
+        for slot, new in tenants.items():
+            old = self._tenants.pop(slot, None)
+            if new:
+                self._tenants[slot] = new
+            if new != old and self._rules is not None:
+                try:
+                    self._replace_tenant(old, new)
+                except NetworkError:  # Another program has changed the table.
+                    self._rules = None
+
+    def _replace_tenant(self, old: Tenant | None, new: Tenant | None) -> None:
+        old_epoch = self._epochs.pop(old) if old else ""
+        stays = old is not None and new is not None and old.id == new.id
+        epoch = old_epoch if stays else _new_epoch()
+        before = _encoded_elements(old, old_epoch)
+        after = _encoded_elements(new, epoch)
+        counters = counter_names(new.id, epoch).values() if new and not stays else ()
+        self.change_static(before - after, after - before, counters)
+        if new:
+            self._epochs[new] = epoch
+        if old and not stays:
+            self._end_counters(old.id, old_epoch)
+
+    def _write_all(self, rules: str) -> None:
+        """Write the whole table. The counters that it has keep their epochs and their values."""
+        found = self.read_counters()
+        counters = {
+            tenant: found.get(tenant.id) or TenantBytes(_new_epoch())
+            for tenant in sorted(self._tenants.values())
+        }
+        unrecorded = _with_link(tenant for tenant in counters if tenant.id not in found)
+        # An existing counter keeps its value. These values matter if a flush precedes the write.
+        self._initial_state = machine_rules.unknown_sessions(unrecorded) + "".join(
+            f"counter {name} {{ packets 0 bytes {getattr(counted, counter)} }}\n"
+            for tenant, counted in counters.items()
+            for counter, name in counter_names(tenant.id, counted.epoch).items()
+        )
+        self._epochs = {tenant: counted.epoch for tenant, counted in counters.items()}
+        timeout_s = NFT_TIMEOUT_S + NFT_TIMEOUT_PER_TENANT_S * len(counters)
+        self._timeouts_s = timeout_s, timeout_s
+        self.write_rules(tenant_elements.declarations(self._epochs) + rules)
+        for tenant_id in found.keys() - {tenant.id for tenant in counters}:
+            # A recreated table has lost these counters, and then the earlier reading is the last.
+            self._ended[tenant_id] = found[tenant_id]
+            with suppress_errno(errno.ENOENT):
+                self._end_counters(tenant_id, found[tenant_id].epoch)
+
+    def _end_counters(self, tenant_id: str, epoch: str) -> None:
+        """Keep the last values of a former tenant's counters, and delete them."""
+        names = counter_names(tenant_id, epoch)
+        values = {key: nftrules.read_bytes_of(self._reader, NAME, names[key]) for key in names}
+        self._ended[tenant_id] = TenantBytes(epoch, **values)
+        nftsets.commit(self._reader, {NAME: list(map(nftrules.delete_counter, names.values()))})
+
+    def _take_ended(self) -> dict[str, TenantBytes]:
+        ended = self._ended
+        self._ended = {}
+        return ended
 
     def _replace_rules(self, text: str) -> None:
         super()._replace_rules(self._initial_state + text)
 
     def _recreate(self, text: str) -> None:
         """Recreate the table, which forgets all sessions, and let their data pass meanwhile."""
-        super()._recreate(text + machine_rules.unknown_sessions(self._linked))
+        linked = _with_link(self._tenants.values())
+        super()._recreate(text + machine_rules.unknown_sessions(linked))
+
+
+def _render(machine: Machine) -> str:
+    """Return the table's rules for the machine's present networks and conntrack table."""
+    connected = link_routes.read_connected(MAX_LINK_ROUTES, outside=IPv4Network(LINK_NETWORK))
+    limits = connections.read_limits(FOR_EXITS, machine.shares.connections)
+    return machine_rules.render(machine, connected, limits)
+
+
+def _encoded_elements(tenant: Tenant | None, epoch: str) -> set[StaticElement]:
+    elements = tenant_elements.elements_of(tenant, epoch) if tenant else ()
+    return {element.encoded() for element in elements}
+
+
+def _with_link(tenants: Iterable[Tenant]) -> list[Tenant]:
+    """Return the tenants that may have WireGuard sessions."""
+    return [tenant for tenant in tenants if exists(link_of(tenant.slot).name)]
+
+
+def _new_epoch() -> str:
+    return secrets.token_hex(8)

@@ -45,16 +45,37 @@ def read(limit: int) -> list[LinkRoute]:
 
     The routes of routing daemons are missing. Raises NetworkError.
     """
+    bodies = _dump(socket.AF_INET, socket.AF_INET6)
+    bodies.sort(key=_is_connected, reverse=True)
+    return [_parse(body) for body in bodies[:limit]]
+
+
+def read_connected(limit: int, *, outside: ipaddress.IPv4Network) -> list[IPNetwork]:
+    """Return up to ``limit`` connected IPv4 networks, except those within ``outside``.
+
+    Thousands of routes in there cost little, as they are not decoded. Raises NetworkError.
+    """
+    ignored = range(int(outside.network_address), int(outside.broadcast_address) + 1)
+    networks = []
+    for body in _dump(socket.AF_INET):
+        length = _RTMSG.unpack_from(body)[1]
+        address = int.from_bytes(netlink.parse_attributes(body, _RTMSG.size).get(_RTA_DST, b""))
+        is_ignored = length >= outside.prefixlen and address in ignored
+        if not is_ignored and _is_connected(body):
+            networks.append(_parse(body).prefix)
+    return networks[:limit]
+
+
+def _dump(*families: int) -> list[bytes]:
     bodies = []
     with named_errors("list routes"), closing(netlink.Netlink(socket.NETLINK_ROUTE)) as connection:
         connection.filter_dumps()
-        for family, protocol in itertools.product((socket.AF_INET, socket.AF_INET6), _PROTOCOLS):
+        for family, protocol in itertools.product(families, _PROTOCOLS):
             selector = _RTMSG.pack(family, 0, MAIN_TABLE, protocol, _RTN_UNICAST, 0)
             request = netlink.request(_RTM_GETROUTE, netlink.NLM_F_DUMP, selector)
             with suppress_errno(errno.ENOENT):  # A table that was never used does not exist.
                 bodies += connection.ask(request)
-    bodies.sort(key=_is_connected, reverse=True)
-    return [_parse(body) for body in bodies[:limit]]
+    return bodies
 
 
 def look_up(address: IPAddress, mark: int = 0) -> LinkRoute | None:

@@ -137,6 +137,7 @@ class SetElem(IntEnum):
     KEY = 1
     DATA = 2
     EXPR = 7
+    OBJREF = 9
 
 
 class Obj(IntEnum):

@@ -7,9 +7,13 @@ docs/internals/packet-filter.md.
 import asyncio
 import errno
 import itertools
+import json
 import os
+import random
 import socket
 import struct
+import subprocess
+import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
@@ -21,6 +25,8 @@ from unittest.mock import DEFAULT, Mock, patch
 import msgspec
 import pytest
 
+from rollout import release_0_3
+from support.calls import count_calls
 from support.connections import drain
 from support.frozen_rates import freeze_rates
 from support.netns import Namespace, Netbed, netbed, taken
@@ -30,7 +36,7 @@ from wgmap.checksum import internet_checksum
 from wgmap.net.errors import NetworkError
 from wgmap.net.rawport import build_packet
 from wgmap.protocol import nat_probe
-from wgmap.protocol.shared_gateways import TenantBytes
+from wgmap.protocol.shared_gateways import LOW_SLOTS, SLOTS, TenantBytes, ports_of
 from wgmap_agent.shared_gateway import machine_rules, neighbours, status, unanswered
 from wgmap_agent.shared_gateway.addresses import HARDWARE_ADDRESS, link_of
 from wgmap_agent.shared_gateway.config import TenantsConfig
@@ -39,6 +45,7 @@ from wgmap_agent.shared_gateway.machine_rules import FRAGMENT_BURST, Machine, Sh
 from wgmap_agent.shared_gateway.machine_table import NAME, MachineTable
 from wgmap_agent.shared_gateway.slots import Slots
 from wgmap_agent.shared_gateway.supervisor import Supervisor
+from wgmap_agent.shared_gateway.tenant_elements import elements_of
 from wgmap_chaos.lab.namespace import socket_in
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.guarantee]
@@ -108,7 +115,8 @@ class Site:
         self.stack = stack
         self.machine = bed.namespace("m")
         self.outside = bed.namespace("o")
-        self.inside = {tenant: bed.namespace(tenant.id) for tenant in TENANTS}
+        self.inside: dict[Tenant, Namespace] = {}
+        self._bed = bed
         hosts = {f"{Endpoint.parse(each).address}/24" for each in OUTSIDE.values()}
         bed.veth(self.machine, self.outside, [f"{OWN}/24", f"{FLOATING}/32"], hosts)
         self.machine.ip("route", "add", "default", "via", "192.0.2.2")
@@ -117,16 +125,41 @@ class Site:
         for address in (OWN, FLOATING):  # No later packet waits for ARP.
             self.outside.run("ping", "-c1", "-W60", address)
         self.start()
-        for tenant, namespace in self.inside.items():
-            link = link_of(tenant.slot)
-            self.machine.ip("-batch", "-", text="\n".join(link.machine_commands(namespace.name)))
-            namespace.ip("-batch", "-", text="\n".join(link.tenant_commands()))
+        for tenant in TENANTS:
+            self.connect(tenant)
         self._marker = self.listen(self.outside, 9)
 
+    def connect(self, tenant: Tenant) -> None:
+        namespace = self.inside[tenant] = self._bed.namespace(tenant.id)
+        link = link_of(tenant.slot)
+        self.machine.ip("-batch", "-", text="\n".join(link.machine_commands(namespace.name)))
+        namespace.ip("-batch", "-", text="\n".join(link.tenant_commands()))
+
     def start(self) -> None:
+        self.open()
+        self.fit()
+
+    def open(self) -> None:
         with self.machine.entered():
             self.table = self.stack.enter_context(closing(MachineTable()))
-        self.fit()
+
+    def change(self, tenants: dict[int, Tenant | None]) -> dict[str, TenantBytes]:
+        with self.machine.entered():
+            return self.table.change(tenants)
+
+    def repair(self) -> None:
+        with self.machine.entered():
+            self.table.repair()
+
+    def tenant_elements(self) -> dict[str, list[str]]:
+        """Return the elements of the sets that list tenants, as nft prints them."""
+        listing = json.loads(self.machine.run("nft", "-j", "list", "table", "inet", NAME))
+        found = (item.get("map") or item.get("set") for item in listing["nftables"])
+        return {
+            each["name"]: sorted(map(str, each.get("elem", ())))
+            for each in found
+            if each and each["name"] in {element.set for element in elements_of(ACME, "")}
+        }
 
     def fit(
         self, tenants: tuple[Tenant, ...] = TENANTS, shares: Shares = MACHINE.shares
@@ -223,7 +256,7 @@ def test_only_a_dropped_handshake_response_records_its_clients_address(site: Sit
     assert clients() == []
     for name in ("Internet", "client network", "private", "neighbour"):
         site.send_as(ACME, 20000, OUTSIDE[name], RESPONSE)
-    site.fit(TENANTS[:2])  # New rules keep the record.
+    site.fit(shares=Shares(connections=400))  # New rules keep the record.
     assert clients() == ["10.1.0.1", "192.0.2.2"]
     site.machine.run("nft", "flush ruleset")
     assert clients() == []
@@ -545,6 +578,8 @@ def test_a_failed_run_of_nft_loses_no_session_and_no_counter(
     site.send_as(ACME, 20000, INTERNET, RESPONSE)
     site.send_as(CORE, 51820, INTERNET, DATA)
     before = site.table.read_counters()
+    site.table.close()
+    site.open()  # Its first change writes the whole table.
     runs = *(NetworkError("nft", code) for code in codes), DEFAULT
     with patch.object(site.table, "_run_nft", wraps=site.table._run_nft, side_effect=runs):
         assert site.fit((ACME, BOLT)) == {"core": before.pop("core")}
@@ -552,6 +587,162 @@ def test_a_failed_run_of_nft_loses_no_session_and_no_counter(
     site.send(site.outside, INTERNET, f"{FLOATING}:20000", DATA, FORGED_DATA)
     # A new table cannot tell a session's data from forged data, and leaves that to WireGuard.
     assert drain(gateway) == ([DATA, FORGED_DATA] if is_recreated else [DATA])
+
+
+def test_random_changes_run_no_nft_and_end_with_the_elements_that_nft_would_write(
+    site: Site,
+) -> None:
+    chance = random.Random(1)
+    tenants = {tenant.slot: tenant for tenant in TENANTS}
+    with patch.object(site.table, "_run_nft", side_effect=AssertionError):
+        for _ in range(200):
+            slot = chance.choice((0, 1, 2, LOW_SLOTS - 1, LOW_SLOTS, SLOTS - 1))
+            old = tenants.pop(slot, None)
+            new = Tenant(f"{slot}{chance.choice('ab')}", slot, has_exit=chance.random() < 0.5)
+            if chance.random() < 0.7:
+                tenants[slot] = new
+            before = site.table.read_counters()
+            ended = site.change({slot: tenants.get(slot)})
+            after = site.table.read_counters()
+            assert after.keys() == {tenant.id for tenant in tenants.values()}
+            assert ended == ({old.id: before[old.id]} if old and old.id not in after else {})
+            assert all(before[key] == after[key] for key in before.keys() & after.keys())
+        site.machine.run("nft", f"add chain inet {NAME} harmless")
+        site.repair()  # It compares all elements, and finds no difference.
+    changed = site.tenant_elements()
+    site.table.close()
+    site.open()
+    site.fit(tuple(tenants.values()))
+    assert site.tenant_elements() == changed
+
+
+def test_a_tenant_in_a_high_slot_is_served_and_loses_its_exit_at_once(site: Site) -> None:
+    last = Tenant("last", SLOTS - 1, has_exit=True)
+    site.change({last.slot: last})
+    site.connect(last)
+    gateway = site.listen(site.inside[last], 19997)
+    outside = site.listen(site.outside, 7000)
+    site.send(site.outside, INTERNET, f"{FLOATING}:19997", INITIATION)
+    assert drain(gateway) == [INITIATION]
+    site.send_as(last, 51823, INTERNET, b"control")
+    assert source_of(outside) == f"{OWN}:19999"
+    for has_exit in (True, False):
+        site.change({last.slot: last._replace(has_exit=has_exit)})
+        site.send_as(last, 40000, INTERNET, b"exit")
+        assert drain(outside) == [b"exit"] * has_exit
+    assert site.change({last.slot: None})["last"].exit_out == HEADERS + len(b"exit")
+
+
+@pytest.mark.parametrize(
+    "tampering",
+    [
+        f"add element inet {NAME} exit_tenants {{ {CORE.address} }}",
+        f"flush set inet {NAME} tenant_ports",
+        f"flush map inet {NAME} exit_out_counters",
+    ],
+)
+@pytest.mark.parametrize("changed", [None, BOLT], ids=["idle", "before a change"])
+def test_tampering_with_the_tenants_elements_is_repaired(
+    site: Site, tampering: str, changed: Tenant | None
+) -> None:
+    site.repair()
+    intact = site.tenant_elements()
+    site.machine.run("nft", tampering)
+    if changed:
+        for has_exit in (False, True):
+            site.change({changed.slot: changed._replace(has_exit=has_exit)})
+    site.repair()
+    assert site.tenant_elements() == intact
+
+
+def test_a_change_after_a_flush_writes_the_whole_table(site: Site) -> None:
+    site.machine.run("nft", "flush ruleset")
+    site.change({CORE.slot: None})
+    assert site.table.read_counters().keys() == {"acme", "bolt"}
+
+
+def test_a_full_table_is_repaired_after_a_flush_and_its_changes_cost_no_more(site: Site) -> None:
+    def work() -> tuple[int, int]:
+        site.repair()  # It compares the table, because nft has written it.
+        site.change({CORE.slot: None})
+        return count_calls(lambda: site.change({CORE.slot: CORE})), count_calls(site.repair)
+
+    few = work()
+    further = (Tenant(f"t{slot}", slot, has_exit=True) for slot in range(len(TENANTS), SLOTS))
+    site.table.close()
+    site.open()
+    site.fit((*TENANTS, *further))
+    site.machine.run("nft", "flush ruleset")
+    site.repair()
+    assert len(site.table.read_counters()) == SLOTS
+    assert all(full < 1.2 * small for small, full in zip(few, work(), strict=True))
+    assert site.change({CORE.slot: CORE._replace(id="next")}).keys() == {"core"}
+    gateway = site.listen(site.inside[ACME], ports_of(ACME.slot).devices)
+    site.send(site.outside, INTERNET, f"{FLOATING}:20000", INITIATION)
+    assert drain(gateway) == [INITIATION]
+
+
+FIT_IN_RELEASE_0_3 = """
+import sys
+from ipaddress import IPv4Address
+import msgspec
+from wgmap.protocol.shared_gateways import SLOTS
+from wgmap_agent.shared_gateway.machine_rules import Machine, Tenant
+from wgmap_agent.shared_gateway.machine_table import MachineTable
+assert SLOTS == 1000
+floating, own, tenants = msgspec.json.decode(sys.stdin.read(), type=tuple[str, str, list[Tenant]])
+table = MachineTable()
+ended = table.fit(Machine(IPv4Address(floating), IPv4Address(own), ()), tenants)
+print(msgspec.json.encode([table.read_counters(), ended]).decode())
+"""
+
+
+def test_release_0_3_and_this_one_take_over_each_others_counters_and_sessions(
+    site: Site, tmp_path: Path
+) -> None:
+    archive = "git", "-C", Path(__file__).parents[3], "archive", release_0_3.COMMIT
+    source = subprocess.run([*archive, "common", "agent"], capture_output=True, check=False)
+    if source.returncode:
+        pytest.skip("this checkout lacks the commit of release 0.3")
+    subprocess.run(["tar", "-x", "-C", tmp_path], input=source.stdout, check=True)
+
+    def fit_in_0_3(*tenants: Tenant) -> list[dict[str, TenantBytes]]:
+        site.table.close()
+        path = f"PYTHONPATH={tmp_path}/common:{tmp_path}/agent"
+        given = json.dumps([FLOATING, OWN, tenants])
+        output = site.machine.run("env", path, sys.executable, "-c", FIT_IN_RELEASE_0_3, text=given)
+        site.open()
+        return msgspec.json.decode(output, type=list[dict[str, TenantBytes]])
+
+    def use_session() -> dict[str, TenantBytes]:
+        site.send(site.outside, INTERNET, f"{FLOATING}:20000", DATA, FORGED_DATA)
+        assert drain(gateway) == [DATA]
+        site.send_as(BOLT, 40000, INTERNET, DATA)
+        return site.table.read_counters()
+
+    gateway = site.listen(site.inside[ACME], 20000)
+    site.listen(site.outside, 7000)
+    site.machine.run("nft", "flush ruleset")
+    first, _ = fit_in_0_3(*TENANTS)
+    site.machine.run("nft", f"flush set inet {NAME} unknown_sessions")
+    site.send_as(ACME, 20000, INTERNET, RESPONSE)
+    counted = use_session()
+
+    assert site.fit() == {}  # the upgrade
+    assert site.table.read_counters() == counted
+    assert f"size {SLOTS}" in site.machine.run("nft", f"list map inet {NAME} data_ports")
+    site.change({3: Tenant("dawn", 3, has_exit=True)})
+    counted = use_session()
+
+    ended = {name: counted.pop(name) for name in ("core", "dawn")}
+    assert fit_in_0_3(ACME, BOLT) == [counted, ended]  # the rollback
+    use_session()
+
+    assert site.fit((ACME, BOLT)) == {}  # the second upgrade
+    assert len(site.tenant_elements()["exit_tenants"]) == 2
+    last = use_session()
+    assert (last["acme"].epoch, last["acme"].gateway_in) == (first["acme"].epoch, 4000)
+    assert (last["bolt"].epoch, last["bolt"].exit_out) == (first["bolt"].epoch, 4000)
 
 
 def test_no_rule_has_an_anonymous_map(site: Site) -> None:
@@ -580,7 +771,9 @@ def test_a_tenant_loses_no_packet_while_another_is_added_and_removed(
 
         def rewrite() -> None:
             for number in range(REWRITES):
-                site.fit(TENANTS if number % 2 else (ACME, BOLT), unlimited)
+                # Each round changes elements, and then writes new rules.
+                shares = unlimited._replace(connections=1000 + number % 2)
+                site.fit(TENANTS if number % 2 else (ACME, BOLT), shares)
 
         rewriting = pool.submit(rewrite)
         while not rewriting.done():

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from wgmap.addresses import Endpoint
 from wgmap.net import netfilter as nf
-from wgmap.net.netlink import NLA_F_NESTED, Netlink, nested
+from wgmap.net.netlink import NLA_F_NESTED, Netlink, nested, parse_attributes, read_string
 from wgmap.net.nftables.nftrules import (
     LOAD_PRIORITY,
     REGISTER,
@@ -50,6 +50,39 @@ class CountedElement(NamedTuple):
     key: bytes
     number: int
     packets: int  # that have matched it
+
+
+class StaticElement(NamedTuple):
+    """An element of a named nftables set or map, in the kernel's encoding."""
+
+    set: str
+    key: bytes
+    value: bytes | str = b""  # of a map; a string is the name of a counter
+
+    def add(self) -> Message:
+        """Return the netlink message that adds the element."""
+        fields = _element(self.key)
+        if isinstance(self.value, str):
+            fields[nf.SetElem.OBJREF] = self.value
+        elif self.value:
+            fields[nf.SetElem.DATA] = {nf.Data.VALUE: self.value}
+        return next(_change_elements(nf.Msg.NEWSETELEM, self.set, [fields]))
+
+    def delete(self) -> Message:
+        """Return the netlink message that deletes the element, which must exist."""
+        return next(_change_elements(nf.Msg.DELSETELEM, self.set, [_element(self.key)]))
+
+
+def list_static(connection: Netlink, table: str, name: str) -> Iterator[StaticElement]:
+    """Yield the elements of a set or map. Raises NetworkError, with ENOENT if it is missing."""
+    for element in list_elements(connection, table, name):
+        attributes = parse_attributes(element)
+        key = nested(attributes.get(nf.SetElem.KEY, b""), nf.Data.VALUE)
+        if counter := attributes.get(nf.SetElem.OBJREF):
+            yield StaticElement(name, key, read_string(counter))
+        else:
+            value = nested(attributes.get(nf.SetElem.DATA, b""), nf.Data.VALUE)
+            yield StaticElement(name, key, value)
 
 
 class AddressMap(NamedTuple):

@@ -479,6 +479,16 @@ def read_bytes(connection: Netlink, table: str) -> dict[str, int]:
     """Return the bytes in each named counter of a table. Raises NetworkError."""
     counted = {}
     for counter in dump(connection, nf.Msg.GETOBJ, table):
-        name = read_string(netlink.nested(counter, nf.Obj.NAME))
-        counted[name] = int.from_bytes(netlink.nested(counter, nf.Obj.DATA, nf.Counter.BYTES))
+        attributes = netlink.parse_attributes(counter)
+        counted[read_string(attributes[nf.Obj.NAME])] = _bytes_of(attributes)
     return counted
+
+
+def read_bytes_of(connection: Netlink, table: str, name: str) -> int:
+    """Return the bytes in one named counter. Raises NetworkError, with ENOENT if it is missing."""
+    selector = encode({nf.Obj.NAME: name, nf.Obj.TYPE: nf.ObjType.COUNTER})
+    return _bytes_of(get(connection, nf.Msg.GETOBJ, table, selector))
+
+
+def _bytes_of(counter: netlink.Attributes) -> int:
+    return int.from_bytes(netlink.nested(counter.get(nf.Obj.DATA, b""), nf.Counter.BYTES))

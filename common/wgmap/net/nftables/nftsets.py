@@ -181,6 +181,12 @@ def list_sets(connection: Netlink, table: str) -> list[PrefixSet]:
     return prefix_sets
 
 
+def read_size(connection: Netlink, table: str, name: str) -> int:
+    """Return the most elements that a set takes, or 0. Raises NetworkError, as ``get``."""
+    attributes = get(connection, nf.Msg.GETSET, table, string_attribute(nf.Set.NAME, name))
+    return int.from_bytes(netlink.nested(attributes.get(nf.Set.DESC, b""), nf.SetDesc.SIZE))
+
+
 def list_prefixes(connection: Netlink, table: str, prefix_set: PrefixSet) -> Iterator[IPNetwork]:
     """Yield the prefixes in a set. Raises NetworkError, with ENOENT if there is no such set."""
     for address in list_keys(connection, table, prefix_set.name):

@@ -8,12 +8,13 @@ removes. The twin disappears with our socket, and the table itself stays (see ``
 import errno
 import re
 import subprocess
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from functools import partial
 
 from wgmap.net.errors import NetworkError, suppress_errno
-from wgmap.net.nftables import nftrules, nftsets
+from wgmap.net.nftables import nftmaps, nftrules, nftsets
 from wgmap.net.nftables.chain_copies import copy_chains
+from wgmap.net.nftables.nftmaps import StaticElement
 from wgmap.net.nftables.nftsets import Family, Message
 from wgmap.net.nftables.owner import SEND_BUFFER_BYTES, TableOwner
 
@@ -24,7 +25,9 @@ NFT_TIMEOUTS_S = (3.0, 12.0, 60.0)
 MAX_WRITE_ATTEMPTS = 3  # The last one counts, because some hosts change other tables all the time.
 _TWINNED = "# twinned:"  # a comment to nft
 _STATIC = "# static"  # likewise
-_STATIC_MAP = re.compile(rf"^map (\w+) {{ (type [^;]+; size \d+;).* {_STATIC}$", re.MULTILINE)
+_STATIC_MAP = re.compile(
+    rf"^(map|set) (\w+) {{ type ([^;]+); size (\d+);.* {_STATIC}$", re.MULTILINE
+)
 _overdue: set["Rules"] = set()  # the tables for which nft runs again after a timeout
 
 
@@ -49,14 +52,16 @@ def twinned(*chains: str) -> str:
 def static_map(name: str, types: str, size: int, elements: Iterable[str]) -> str:
     """Declare a named map of an inet table, whose elements are written and repaired with the rules.
 
-    ``types`` and each of at most ``size`` elements have the form "KEY : VALUE".
+    ``types`` and each of at most ``size`` elements have the form "KEY : VALUE". Without the
+    value, this declares a set. ``Rules.change_static`` changes single elements.
 
     Use this instead of an anonymous map in a rule. Linux empties an anonymous map when the rule is
     replaced, so a packet that another CPU is still passing through the old rules matches nothing.
     """
     listed = ", ".join(elements)
     content = f"elements = {{ {listed} }}; " if listed else ""
-    return f"map {name} {{ type {types}; size {size}; {content}}} {_STATIC}\n"
+    kind = "map" if ":" in types else "set"
+    return f"{kind} {name} {{ type {types}; size {size}; {content}}} {_STATIC}\n"
 
 
 class Rules(TableOwner):
@@ -82,7 +87,9 @@ class Rules(TableOwner):
         self._table = f"table {family.name.lower()} {name}"  # in nft's syntax
         # The last ``write_rules``: the kernel's encoding of the rules, and our text.
         self._written: tuple[list[nftrules.ListedRule], str] = [], ""
-        self._written_maps: dict[str, set[bytes]] = {}  # the elements of its static maps
+        self._static: set[StaticElement] = (
+            set()
+        )  # the elements of its static maps, as changed since
 
     def read_rules(self) -> str | None:
         """Return the nft text that we last wrote, if the kernel's table still has those rules.
@@ -95,7 +102,7 @@ class Rules(TableOwner):
         written, text = self._written
         with suppress_errno(errno.ENOENT):  # The table was deleted meanwhile.
             is_dormant = nftrules.is_dormant(self._reader, self.name, self._family)
-            is_intact = current == written and self._list_static_maps(text) == self._written_maps
+            is_intact = current == written and self._list_static_maps(text) == self._static
             return text if is_intact and not is_dormant else OTHER_RULES
         return None
 
@@ -109,7 +116,7 @@ class Rules(TableOwner):
             self._write_twin([])
             return
         rules: list[nftrules.ListedRule] = []
-        maps: dict[str, set[bytes]] = {}
+        static: set[StaticElement] = set()
         twin: list[Message] | None = None
         # We learn the kernel's encoding by listing the table, and another program's transaction
         # may come in between. Its change would then count as ours, and never be repaired.
@@ -117,14 +124,34 @@ class Rules(TableOwner):
             generation = self._read_generation()
             self._replace_rules(text)
             rules = self._list_rules()
-            maps = self._list_static_maps(text)
+            static = self._list_static_maps(text)
             twin = self._copy_twinned(text, rules)
             if self._read_generation() == generation + 1:
                 break
         if twin is not None:
             self._write_twin(twin)
         self._written = rules, text
-        self._written_maps = maps
+        self._static = static
+
+    def change_static(
+        self,
+        deleted: Collection[StaticElement],
+        added: Collection[StaticElement],
+        new_counters: Iterable[str] = (),
+    ) -> None:
+        """Change a few elements of the static maps in one transaction, without running nft.
+
+        ``new_counters`` are created first. ``read_rules`` takes the change for part of the last
+        text, and ``write_rules`` undoes it.
+        """
+        messages = [
+            *map(nftrules.new_counter, new_counters),
+            *(element.delete() for element in deleted),
+            *(element.add() for element in added),
+        ]
+        nftsets.commit(self._reader, {self.name: messages})
+        self._static.difference_update(deleted)
+        self._static.update(added)
 
     def repair_rules(self, text: str | None) -> None:
         """Write these rules to the nftables table, unless it has them already."""
@@ -135,9 +162,12 @@ class Rules(TableOwner):
         table = self._table
         # nft flushes only a table or map that exists, so each is declared first.
         flushes = f"{table}\nflush {table}\n"
-        for name, definition in _STATIC_MAP.findall(text):
-            named_map = f"map inet {self.name} {name}"
-            flushes += f"add {named_map} {{ {definition} }}\nflush {named_map}\n"
+        for kind, name, types, size in _STATIC_MAP.findall(text):
+            named_map = f"{kind} inet {self.name} {name}"
+            if self._has_other_size(name, int(size)):
+                flushes += f"delete {named_map}\n"  # Older kernels cannot resize it.
+            else:
+                flushes += f"add {named_map} {{ type {types}; size {size}; }}\nflush {named_map}\n"
         script = f"{flushes}{table} {{\n{text}\n}}\n"
         # One failure may be a lack of memory, and must not cost the sets' elements.
         try:
@@ -156,6 +186,11 @@ class Rules(TableOwner):
             # A chain or set of ours may exist with another definition. The agent forwards the
             # packets of established tunnels until it has restored the elements.
             self._recreate(text)
+
+    def _has_other_size(self, name: str, size: int) -> bool:
+        with suppress_errno(errno.ENOENT):
+            return nftsets.read_size(self._reader, self.name, name) != size
+        return False
 
     def _recreate(self, text: str) -> None:
         table = self._table
@@ -201,13 +236,13 @@ class Rules(TableOwner):
         except NetworkError as error:
             raise NetworkError("rules of the kernel module nf_tables", error.errno) from error
 
-    def _list_static_maps(self, text: str) -> dict[str, set[bytes]]:
+    def _list_static_maps(self, text: str) -> set[StaticElement]:
         """Return the kernel's elements of each static map that ``text`` declares, if it exists."""
-        maps = {}
-        for name, _ in _STATIC_MAP.findall(text):
+        elements = set[StaticElement]()
+        for _, name, _, _ in _STATIC_MAP.findall(text):
             with suppress_errno(errno.ENOENT):
-                maps[name] = set(nftsets.list_elements(self._reader, self.name, name))
-        return maps
+                elements.update(nftmaps.list_static(self._reader, self.name, name))
+        return elements
 
     def _run_nft(self, script: str) -> None:
         """Run an idempotent script, and repeat it whenever nft is too slow or is killed."""
