@@ -25,6 +25,7 @@ from bench.samples import NotPublishedError, Series, group, read_published
 from wgmap.protocol.shared_gateways import SEATS
 from wgmap_agent.core.control.registration import MAX_RETRY_S
 from wgmap_agent.core.control.subscriptions import WANTED_SERVERS
+from wgmap_agent.shared_gateway.placement import MAX_TENANTS_PER_WORKER
 from wgmap_chaos.run.fleet import CONTACTS_PER_HOUR, MOVES_PER_DAY, RENEWALS_PER_HOUR
 
 SMALL_RUN = 1_000  # agents
@@ -48,7 +49,6 @@ HEADROOM = 2  # for the memory of subscriptions, and for a crowd after an outage
 MIN_CORES = 2
 MIN_MEMORY_GB = 2
 PAIR_CORES = 16  # of each machine of a large shared gateway
-WORKER_TENANTS = 100  # the default of ``tenants_per_worker``
 
 
 class Phase(Enum):
@@ -261,6 +261,7 @@ def estimate_pair(tenants: int) -> PairNeeds:
     origin = next(each.origin for each in read_published("devices") if each.top_case == "tenants")
     speed = PAIR_CORES / int(origin.machine.split()[0])
     factor = tenants / measured.tenants
+    worker_factor = MAX_TENANTS_PER_WORKER / _of_pair("worker", "tenants")
     return PairNeeds(
         tenants=tenants,
         idle_cores=factor * measured.idle_cores,
@@ -268,7 +269,7 @@ def estimate_pair(tenants: int) -> PairNeeds:
         wireguard_go_gb=factor * measured.wireguard_go_gb,
         failover_s=factor * measured.failover_s / speed,
         start_s=factor * measured.start_s / len(SEATS) / speed,
-        worker_restart_s=measured.worker_restart_s * WORKER_TENANTS / _of_pair("worker", "tenants"),
+        worker_restart_s=worker_factor * measured.worker_restart_s,
     )
 
 

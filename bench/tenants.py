@@ -30,7 +30,6 @@ from wgmap.clock import now
 from wgmap.protocol.shared_gateways import SEATS
 from wgmap.wg.keys import PrivateKey
 from wgmap_chaos.faults import processes, servers
-from wgmap_chaos.lab import observation
 from wgmap_chaos.lab.inotify import raised_inotify_limit
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.shared_gateway import BARE_HOSTS, NAME, Machine, SharedGateway
@@ -259,22 +258,22 @@ class Pair:
         holder = self._holder
         workers = holder.workers()
         pid = workers[self._tenants[0]]
-        sockets = [holder.socket(tenant) for tenant, each in workers.items() if each == pid]
+        tenants = [tenant for tenant, each in workers.items() if each == pid]
         assert pid is not None, "the worker runs"
         async with self._traffic() as flows:
             await processes.kill([pid])
             killed_at = now()
-            for path in sockets:
+            for tenant in tenants:
                 await asyncio.to_thread(
-                    self._wait, partial(_is_registered, path), f"{path} answers"
+                    self._wait, partial(holder.is_registered, tenant), f"{tenant} is back"
                 )
             restart_s = now() - killed_at
             used_s = cpu_s(psutil.Process(holder.workers()[self._tenants[0]]))
             await asyncio.to_thread(self._wait_until_served)
         return [
-            Sample("worker", "tenants", len(sockets), ""),
+            Sample("worker", "tenants", len(tenants), ""),
             Sample("worker", "time", restart_s, "s"),
-            Sample("worker", "processor time for a tenant", 1e3 * used_s / len(sockets), "ms"),
+            Sample("worker", "processor time for a tenant", 1e3 * used_s / len(tenants), "ms"),
             *_losses("worker", flows),
         ]
 
@@ -396,10 +395,6 @@ def _last_arrival(flow: Flow) -> float:
 
 def _is_silent(flow: Flow) -> bool:
     return flow.record.sent[-1] > _last_arrival(flow) + SILENCE_S
-
-
-def _is_registered(socket: Path) -> bool:
-    return bool((observation.agent_status(socket) or {}).get("registered"))
 
 
 def _each_process(

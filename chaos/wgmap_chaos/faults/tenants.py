@@ -6,6 +6,7 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 
 from wgmap.errors import UnavailableError
+from wgmap_chaos.faults import processes
 from wgmap_chaos.faults.fault import FaultType, Inject
 from wgmap_chaos.history.effect import Effect
 from wgmap_chaos.lab.lab import Lab
@@ -64,6 +65,27 @@ async def shared_split_brain(lab: Lab, *, is_taken_over: bool) -> AsyncIterator[
         await asyncio.to_thread(gateway.add_address, keeper)
 
 
+@asynccontextmanager
+async def worker_killed(lab: Lab) -> AsyncIterator[Effect]:
+    """Kill the worker of all tenants on the active machine; no flow may lose a packet.
+
+    The supervisor must start a new worker, and the heal waits until that runs every tenant.
+    """
+    [machine] = await asyncio.to_thread(SharedGateway(lab).owners)
+    workers = await asyncio.to_thread(machine.workers)
+    [pid] = set(workers.values())
+    assert pid is not None, "the worker runs"
+    assert len(workers) > 1, "several tenants share the worker"
+    await processes.kill([pid])
+    yield Effect((machine.host.name,), ("worker",))
+
+    def is_back() -> bool:
+        # The supervisor's status may still be that from before the kill, so the agents come first.
+        return all(map(machine.is_registered, workers)) and not any(machine.problems().values())
+
+    await until(partial(asyncio.to_thread, is_back), f"{machine.host.name} serves all tenants")
+
+
 def _is_named_holder(gateway: SharedGateway, machine: Machine) -> bool:
     for server in gateway.lab.server_names:
         with suppress(UnavailableError):
@@ -78,6 +100,7 @@ def _shared_kind(name: str, inject: Inject) -> FaultType:
 
 KINDS = (
     _shared_kind("the shared gateway fails over", lambda lab, _rng: shared_failover(lab)),
+    _shared_kind("the shared gateway's worker is killed", lambda lab, _rng: worker_killed(lab)),
     _shared_kind(
         "the shared gateway splits, and the holder stays",
         lambda lab, _rng: shared_split_brain(lab, is_taken_over=False),

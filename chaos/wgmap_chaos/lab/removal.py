@@ -22,6 +22,7 @@ from wgmap_chaos.lab.waiting import Deadline
 
 NETNS_ROOT = Path("/run/netns")
 UAPI_ROOT = Path("/run/wireguard")
+USER_NAMESPACES = "workers/*/userns"  # in the directory of a shared gateway's machine
 GRACE_S = 5.0
 KILL_S = 20.0
 
@@ -39,21 +40,33 @@ def remove(lab: str, paths: Paths) -> None:
     Logs are kept. It is no error if nothing exists. Raises LabError if something cannot be removed.
     """
     names = namespaces(lab)
-    with _keep_open(names) as ids:
+    with _keep_open([*(NETNS_ROOT / name for name in names), *_user_namespaces(paths)]) as ids:
         end_processes(ids)
         for name in names:
             delete_namespace(name)
         # A daemon may have entered a namespace just before its name was deleted.
         end_processes(ids)
+    _remove_workers(paths)
     _delete_links(lab)
     for socket in sockets(lab):
         socket.unlink(missing_ok=True)
     paths.inventory.unlink(missing_ok=True)
-    for mount in filter(Path.is_mount, paths.run.glob("*/*/state")):  # of shared gateways' tenants
-        shell.run(["umount", "--lazy", str(mount)])
     for path in paths.perishable:
         if path.exists():
             shutil.rmtree(path)
+
+
+def _user_namespaces(paths: Paths) -> list[Path]:
+    return list(paths.run.glob(f"*/{USER_NAMESPACES}"))
+
+
+def _remove_workers(paths: Paths) -> None:
+    """End the workers that a shared gateway's supervisor made as it ended, and unmount all."""
+    with _keep_open(_user_namespaces(paths)) as ids:
+        end_processes(ids)
+    for pattern in ("*/workers", "*/*/state"):  # Release 0.3 has the second.
+        for mount in filter(Path.is_mount, list(paths.run.glob(pattern))):
+            shell.run(["umount", "--lazy", str(mount)])
 
 
 def namespaces(lab: str) -> list[str]:
@@ -87,17 +100,18 @@ def netns_id(netns: str) -> NamespaceId:
 
 
 def processes(ids: set[NamespaceId]) -> list[int]:
-    """Pids of the living processes in these namespaces, other than our own; zombies are dead."""
+    """Pids of the living processes in these network or user namespaces, other than our own."""
     pids = []
     for pid in psutil.pids():
         with suppress(OSError):  # it has exited meanwhile
-            if (
-                pid != os.getpid()
-                and namespace_id(Path(f"/proc/{pid}/ns/net")) in ids
-                and alive(pid)
-            ):
+            if pid != os.getpid() and _is_inside(pid, ids) and alive(pid):
                 pids.append(pid)
     return pids
+
+
+def _is_inside(pid: int, ids: set[NamespaceId]) -> bool:
+    # A worker's threads are in many network namespaces, but in one user namespace.
+    return any(namespace_id(Path(f"/proc/{pid}/ns/{kind}")) in ids for kind in ("user", "net"))
 
 
 def alive(pid: int) -> bool:
@@ -144,17 +158,17 @@ def send_signal(pid: int, ids: set[NamespaceId], number: signal.Signals) -> None
     with suppress(ProcessLookupError, FileNotFoundError, PermissionError):
         descriptor = os.pidfd_open(pid)
         try:
-            if namespace_id(Path(f"/proc/{pid}/ns/net")) in ids:
+            if _is_inside(pid, ids):
                 signal.pidfd_send_signal(descriptor, number)
         finally:
             os.close(descriptor)
 
 
 @contextmanager
-def _keep_open(names: list[str]) -> Iterator[set[NamespaceId]]:
-    """Hold namespaces open, so that their identities cannot be reused."""
+def _keep_open(paths: list[Path]) -> Iterator[set[NamespaceId]]:
+    """Hold namespaces open, so that their identities cannot be reused. Skip dangling links."""
     with ExitStack() as stack:
-        files = [stack.enter_context((NETNS_ROOT / name).open("rb")) for name in names]
+        files = [stack.enter_context(path.open("rb")) for path in paths if path.exists()]
         statuses = [os.fstat(file.fileno()) for file in files]
         yield {NamespaceId(status.st_dev, status.st_ino) for status in statuses}
 

@@ -16,6 +16,7 @@ each ``add_host``. All tenants have the same addresses. Everything ends with the
 
 import json
 import os
+import shutil
 import signal
 import sys
 import zlib
@@ -24,14 +25,16 @@ from dataclasses import dataclass, replace
 from ipaddress import IPv4Interface
 from pathlib import Path
 
+import psutil
+
 from wgmap.addresses import IPAddress
 from wgmap.cli.api_client import Client
 from wgmap.config import load, to_toml
 from wgmap.errors import UnavailableError
-from wgmap.protocol.shared_gateways import SLOTS
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.shared_gateway import status
 from wgmap_agent.shared_gateway.config import TenantsConfig
+from wgmap_agent.shared_gateway.messages import WORKERS
 from wgmap_agent.shared_gateway.processes import ProcessLauncher, end_process
 from wgmap_agent.shared_gateway.slots import Slots
 from wgmap_chaos.lab import admin, devices, observation, shell
@@ -39,7 +42,7 @@ from wgmap_chaos.lab.devices import StockDevice
 from wgmap_chaos.lab.gateways import PUBLIC_NAME, announce
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.namespace import Namespace
-from wgmap_chaos.lab.removal import NETNS_ROOT, namespace_id, processes
+from wgmap_chaos.lab.removal import NETNS_ROOT, USER_NAMESPACES, namespace_id, processes
 from wgmap_chaos.lab.topology import (
     FLOATING,
     HOME,
@@ -60,7 +63,8 @@ HOST_NAME = "shop"  # of each tenant's host
 HOST_ADDRESS = OVERLAY[0][1]
 TIMEOUT_S = 120.0
 _FIRST_UID = 1_000_000_000
-_UID_RANGES = 100_000
+_UID_RANGES = 30_000
+_UIDS_PER_MACHINE = 31_000
 _IN_SANDBOX = """\
 import pathlib, sys
 from wgmap_agent.shared_gateway import sandbox
@@ -89,7 +93,7 @@ class Machine:
 
     @property
     def directory(self) -> Path:
-        """The supervisor's directory, with the tenants' logs in SLOT/agent.log."""
+        """The supervisor's directory, with the tenants' logs in workers/NAME/worker.log."""
         return self.paths.run / self.host.name
 
     def start(self) -> None:
@@ -113,13 +117,13 @@ class Machine:
     def wipe(self) -> None:
         """Kill the supervisor, and remove all but its configuration, as a reboot does."""
         self.stop(signal.SIGKILL)
-        slots = Slots(load(self.config, TenantsConfig))
-        for slot in slots.installed():
-            with self.namespace.entered():
+        slots = self._slots()
+        with self.namespace.entered():
+            installed = slots.installed()
+            for slot in installed:
                 slots.disconnect(slot)
-            slots.remove(slot)
-        for path in self.directory.iterdir():
-            path.unlink()
+        slots.remove(installed)
+        shutil.rmtree(self.directory)
         self.namespace.run("nft", "flush ruleset")
 
     def status(self) -> status.MachineStatus | None:
@@ -141,21 +145,44 @@ class Machine:
         return Namespace(f"{self.host.netns}-{self.slot(tenant)}")
 
     def pid(self, tenant: str, program: str = "agent") -> int | None:
-        """Return the process ID of a tenant's agent or resolver, or None unless it runs."""
-        return ProcessLauncher(self.directory).pid(self.slot(tenant), program)
+        """Return the process ID of a tenant's "agent" or "resolver", or None unless it runs.
+
+        The agent is a thread, so this is the ID of its worker.
+        """
+        if program == "agent":
+            return self.workers()[tenant]
+        for pid in self.namespace_of(tenant).pids():
+            with suppress(psutil.NoSuchProcess):
+                if psutil.Process(pid).name() == "dnsmasq":
+                    return pid
+        return None
 
     def workers(self) -> dict[str, int | None]:
         """Return by tenant the process ID of its worker, or None unless that runs."""
-        return {tenant: self.pid(tenant) for tenant in self.problems()}
+        slots = self._slots()
+        launcher = ProcessLauncher(self.directory)
+        pids = {}
+        for tenant in status.read(self.directory).tenants:
+            worker = slots.worker(tenant.slot)
+            pids[tenant.name] = launcher.pid(worker) if worker else None
+        return pids
+
+    def worker_logs(self) -> list[Path]:
+        """Return the workers' logs, which have the lines of their tenants' agents and resolvers."""
+        return sorted(self.directory.glob(f"{WORKERS}/*/worker.log"))
 
     def pids(self) -> list[int]:
-        """Return the processes of this machine, with those in its tenants' namespaces."""
-        names = NETNS_ROOT / self.host.netns, *NETNS_ROOT.glob(f"{self.host.netns}-*")
-        return processes(set(map(namespace_id, names)))
+        """Return the processes of this machine, with its workers and their children."""
+        files = NETNS_ROOT / self.host.netns, *self.directory.glob(USER_NAMESPACES)
+        return processes(set(map(namespace_id, files)))
 
     def socket(self, tenant: str) -> Path:
         """Return the control socket of a tenant's agent."""
         return self.directory / str(self.slot(tenant)) / "state" / "agent.sock"
+
+    def is_registered(self, tenant: str) -> bool:
+        """Return whether a tenant's agent answers, and says that it is registered."""
+        return bool((observation.agent_status(self.socket(tenant)) or {}).get("registered"))
 
     def as_tenant(self, tenant: str, *argv: str) -> list[str]:
         """Return the command line that runs a program with the privileges of a tenant's agent."""
@@ -164,8 +191,11 @@ class Machine:
 
     def describe(self) -> str:
         """Return the status and the ends of all logs, for an error message."""
-        logs = self.paths.log(self.host.name), *sorted(self.directory.glob("*/*.log"))
+        logs = self.paths.log(self.host.name), *self.worker_logs()
         return "\n".join([f"seat {self.seat}: {self.status()}", *map(shell.tail, logs)])
+
+    def _slots(self) -> Slots:
+        return Slots(load(self.config, TenantsConfig))
 
 
 class SharedGateway:
@@ -194,7 +224,10 @@ class SharedGateway:
         self._certificates = lab.paths.config("api").with_suffix(".crt")
 
     def set_up(self, **settings: object) -> None:
-        """Start both supervisors with these extra settings. The first gets the floating address."""
+        """Start both supervisors with extra settings, such as ``tenants_per_worker``.
+
+        The first machine gets the floating address.
+        """
         self._make_networks()
         self._open_api()
         self.lab.wgmap(
@@ -207,7 +240,7 @@ class SharedGateway:
                 "launcher": "processes",
                 "directory": str(machine.directory),
                 "netns_prefix": f"{machine.host.netns}-",
-                "first_uid": _FIRST_UID + uids * SLOTS,
+                "first_uid": _FIRST_UID + uids * _UIDS_PER_MACHINE,
             }
             machine.config.write_text(to_toml(own | settings))
             role = "--role=gateway", f"--gateway={NAME}", f"--seat={machine.seat}"

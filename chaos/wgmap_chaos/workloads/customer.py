@@ -137,10 +137,10 @@ def _usage(lab: Lab, server: str) -> Usage:
 
 
 def _copy_logs(gateway: SharedGateway) -> None:
-    """Put the logs of the tenant's agents among the lab's, which are searched for tracebacks."""
+    """Put the logs of the tenants' agents among the lab's, which are searched for tracebacks."""
     for machine in gateway.machines:
-        for log in machine.directory.glob("*/agent.log"):
-            copy = machine.paths.log(f"{machine.host.name}-slot{log.parent.name}")
+        for log in machine.worker_logs():
+            copy = machine.paths.log(f"{machine.host.name}-worker{log.parent.name}")
             copy.write_bytes(log.read_bytes())
     for host in gateway.lab.file.hosts:
         for log in host.state_dir.glob("agent.log"):

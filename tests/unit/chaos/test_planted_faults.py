@@ -62,6 +62,12 @@ def test_a_failover_that_does_not_complete_while_a_server_is_down_is_found() -> 
     assert broken(played, flow("a1>d1", during(100, 151), gateways=GATEWAYS)) == {"traffic"}
 
 
+def test_one_packet_that_a_killed_worker_loses_is_found_while_a_server_is_down() -> None:
+    played = rounds([SERVER_DOWN, Effect(("a2",), ("worker",))])
+    assert broken(played, flow("d1>a1", gateways=GATEWAYS)) == set()
+    assert broken(played, flow("d1>a1", during(102, 103), gateways=GATEWAYS)) == {"data flows"}
+
+
 def test_traffic_of_a_revoked_device_is_detected_while_a_server_is_down() -> None:
     def judge(closed_at: float, reopened_at: float) -> set[str]:
         revocation = Effect(("d3",), data=True, down=("d3",), revokes_device=True)

@@ -46,6 +46,11 @@ def test_the_gateways_scenario_has_every_gateway_fault() -> None:
     assert set(gateways.KINDS) <= set(schedule("gateways").kinds)
 
 
+def test_the_shared_gateway_scenario_has_every_fault_of_a_shared_gateway() -> None:
+    kinds = {kind for kind in catalogue.KINDS if kind.needs_shared_gateway}
+    assert kinds <= set(schedule("shared-gateway").kinds)
+
+
 def test_a_round_selected_alone_has_the_same_plan_as_in_the_whole_run() -> None:
     whole = first_pass(schedule("default", seed=7))
     assert schedule("default", seed=7).select([9]) == [whole[8]]
