@@ -21,6 +21,7 @@ from wgmap.net.errors import NetworkError
 from wgmap_agent.assignment import membership, overlaps
 from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.agent import Agent
+from wgmap_agent.core.hosting import Hosting
 from wgmap_agent.core.problems import Note, Problems
 from wgmap_agent.core.types import SET_KINDS, Kind, Saved, State, StateChange, StateKey
 from wgmap_agent.host import desired, forwarding, routing
@@ -44,6 +45,8 @@ class PacketPath(Protocol):
 
     agent: Agent
     enforcement: Enforcement
+    hosting: Hosting
+    machine_has_address: bool | None
     problems: Problems
     apply_lock: asyncio.Lock
 
@@ -286,8 +289,19 @@ class KernelSync:
 
     def follow_floating_address(self) -> None:
         """Tell the core whether this host currently has its group's floating (VRRP) address."""
-        self._path.agent.on_group_address(now(), has_address=self.underlay.has_floating_address)
+        has_address: bool | None = self.underlay.has_floating_address
+        if self._path.hosting.machine_decides_role:
+            has_address = self._path.machine_has_address
+        if has_address is not None:
+            self._path.agent.on_group_address(now(), has_address=has_address)
         self._is_base_for_holder = self._saved.is_holder
+
+    def follow_machine(self) -> None:
+        """Take the role of a shared gateway's machine. The base state is the same in both roles."""
+        self.follow_floating_address()
+        self._path.flush()
+        if self._role is not None:  # Otherwise the kernel is not set up yet, for either role.
+            self.report_role()
 
     def report_role(self) -> None:
         """Call ``on_role`` if the host's group, holder or exit status, or configuration changed.

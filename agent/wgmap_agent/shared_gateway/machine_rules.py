@@ -9,6 +9,9 @@ The key of all limits and counters is the tenant's address on its link, so the n
 not grow with the tenants: a tenant is only elements of sets (``tenant_elements``). Only a counting
 rule admits a packet, so no traffic of a tenant escapes the accounting.
 
+A tenant has the same rules on both machines, so these rules also make the standby silent: no packet
+passes from or to the floating address while the machine lacks that address (ADR 46).
+
 docs/internals/packet-filter.md lists the allowed flows. Start reading at ``render``.
 """
 
@@ -247,6 +250,8 @@ def _translation_chains(machine: Machine) -> str:
             f"iifname {_LINKS} goto from_tenant",
             'iifname "lo" accept',
             "meta l4proto != udp accept",
+            # A former holder still has sessions, and a router may still have its MAC address.
+            f"ip daddr {floating} fib daddr type != local drop",
             inwards(floating, "device", "notrack accept"),
             inwards(own, "data", f"udp dport set {DATA_PORT} notrack accept"),
             inwards(own, "control", f"udp dport set {CONTROL_PORT} notrack accept"),
@@ -361,8 +366,16 @@ def _port_chains(machine: Machine, closed: Collection[IPNetwork]) -> str:
             f"udp dport {CONTROL_PORT} goto to_control",
             "goto from_devices",
         )
+        # A standby's packets must be dropped before they are counted, which is before their SNAT.
+        # But nft can look up only an address that the packet has, so the packet borrows it.
+        + chain(
+            "drop_on_standby",
+            f"ip saddr set {machine.floating_address} fib saddr type != local drop",
+            "ip saddr set udp sport map @device_port_owners",
+        )
         + chain(
             "from_ports",
+            f"udp sport != {{ {DATA_PORT}, {CONTROL_PORT} }} jump drop_on_standby",
             "jump agent_requests",
             *address_rules("daddr", closed, "jump to_closed_network"),
             f"udp sport {DATA_PORT} goto data_out",

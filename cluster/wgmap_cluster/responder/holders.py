@@ -11,6 +11,10 @@ only the heartbeats that it receives itself. A server refuses a claim while it h
 ready holder within SILENCE_S, unless the claimant has just got the group's floating address. It
 rate-limits the other claims.
 
+The members of a shared gateway are silent while all is settled, and their silence must not look
+like a failure. So in a group with a floating address, a standby's heartbeat makes the server ask
+the holder for one. The holder's silence then counts only while somebody is asking.
+
 ``wgmap.protocol.holding`` defines the messages. Start reading at ``Holders.serve``.
 """
 
@@ -95,19 +99,33 @@ class Holders:
             yield from self._tell_members(group, now)
         else:
             yield self._group_status(watch, member, now)
+        if _needs_holders_heartbeat(group, watch, member):
+            holder = self._consumer.tables.peers[watch.holder]
+            yield self._group_status(watch, holder, now, wants_heartbeat=True)
 
     def on_changes(self, effects: Effects, now: float) -> Iterator[Action]:
-        """Notify the members of each group that has a new holder, and forget removed groups."""
+        """Notify the members of each group whose holder has changed, and forget removed groups."""
         for number in effects.removed_peers:
             self._watches.pop(number, None)
-        if not (self._watches and self._consumer.is_authoritative(now)):
+        if not self._consumer.is_authoritative(now):
             return
         tables = self._consumer.tables
-        for peer in filter(None, map(tables.peers.get, {row.peer for row in effects.added})):
-            group = tables.held_group(peer)
-            watch = self._watches.get(peer.spec.group)
-            if group is not None and watch is not None and watch.holder != peer.number:
+        moved = {row.peer for row in (*effects.added, *effects.withdrawn)}
+        peers = filter(None, map(tables.served_peers.get, (*moved, *effects.reassigned_peers)))
+        groups = {group.number: group for group in map(tables.group_of, peers) if group}
+        for group in groups.values():
+            if self._has_news(group):
                 yield from self._tell_members(group, now)
+
+    def _has_news(self, group: Peer) -> bool:
+        """Return whether a group's members may not know its present holder."""
+        watch = self._watches.get(group.number)
+        holder = self._consumer.tables.holder(group)
+        # Quiet members may have sent nothing since this responder's start. And they may have missed
+        # the loss of the holder, which a registration or a resumption now allows them to repair.
+        if watch is None or holder is None:
+            return _has_address(group)
+        return watch.holder != holder.number
 
     def _watch(self, group: Peer, now: float) -> _Watch:
         """Return the heartbeat state of a group, after updating it from the tables."""
@@ -133,11 +151,10 @@ class Holders:
         self, group: Peer, watch: _Watch, member: Peer, claim: Claim, now: float
     ) -> bool:
         """Return whether to propose a ready member's claim to be holder, and rate-limit it."""
-        assert group.spec.as_group is not None
         if claim is Claim.NONE or member.number == watch.holder or group.suspended:
             return False
         is_free = now - watch.holder_ready_at >= SILENCE_S
-        has_new_address = claim is Claim.NEW_ADDRESS and bool(group.spec.as_group.address)
+        has_new_address = claim is Claim.NEW_ADDRESS and _has_address(group)
         is_pending = now - watch.proposed_at < HEARTBEAT_S / 2  # Two standbys claim at once.
         if not (has_new_address or (is_free and not is_pending)):
             return False
@@ -160,7 +177,9 @@ class Holders:
         for member in sorted(tables.groups.members(group.number)):
             yield self._group_status(watch, tables.peers[member], now)
 
-    def _group_status(self, watch: _Watch, member: Peer, now: float) -> Send:
+    def _group_status(
+        self, watch: _Watch, member: Peer, now: float, *, wants_heartbeat: bool = False
+    ) -> Send:
         tables = self._consumer.tables
         others = (
             tables.peers[other].name
@@ -173,5 +192,22 @@ class Holders:
             is_yours=watch.holder == member.number,
             silence_s=now - watch.holder_ready_at,
             other_ready=next(others, ""),
+            allows_silence=True,
+            wants_heartbeat=wants_heartbeat,
         )
         return Send((format_control_address(member), LISP_PORT), encode(status))
+
+
+def _has_address(group: Peer) -> bool:
+    return group.spec.as_group is not None and bool(group.spec.as_group.address)
+
+
+def _needs_holders_heartbeat(group: Peer, watch: _Watch, sender: Peer) -> bool:
+    """Return whether a member's heartbeat is a reason to ask the group's holder for one.
+
+    A ready sender takes the prefixes from a silent holder, so the holder is asked every time, and
+    one lost message moves nothing. Any other sender only reports a long silence as a problem.
+    """
+    if not _has_address(group) or watch.holder in {NO_PEER, sender.number}:
+        return False
+    return sender.number in watch.ready_at or watch.holder not in watch.ready_at

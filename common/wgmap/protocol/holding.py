@@ -5,6 +5,9 @@ with a ``HolderStatus``. Neither is written to the log. A member that should tak
 ``claim`` in its heartbeat to one server, so a failover is one entry of the log however many servers
 there are.
 
+A member of a shared gateway is *quiet*: it sends heartbeats only while something is unsettled
+(ADR 46). A server that needs to know whether such a holder is alive asks it for a heartbeat.
+
 Both are shared extension messages (type 15, RFC 9304; sub-type 1904 is ours) that contain a msgpack
 array, between the LISP ports in the control tunnel.
 """
@@ -45,7 +48,8 @@ class Heartbeat(Struct, frozen=True, array_like=True, tag=1):
 class HolderStatus(Struct, frozen=True, array_like=True, tag=2):
     """A map server's message that tells a failover group's hosts which of them is active.
 
-    It answers a heartbeat, and is also pushed when the active host changes or resigns.
+    It answers a heartbeat, and is also pushed when the active host changes or resigns, and when
+    the server asks the active host for a heartbeat.
     """
 
     index: Annotated[int, Meta(ge=0)]  # in the log
@@ -54,6 +58,9 @@ class HolderStatus(Struct, frozen=True, array_like=True, tag=2):
     # The time since the holder's last heartbeat; infinity without a holder, or if it is not ready.
     silence_s: Annotated[float, Meta(ge=0)]
     other_ready: _Name  # any member but the recipient that is ready; empty: none
+    # Release 0.3 neither sends nor reads the following fields.
+    allows_silence: bool = False  # This server asks for the heartbeats that it needs.
+    wants_heartbeat: bool = False  # It does so now.
 
 
 _HEARTBEAT = msgspec.msgpack.Decoder(Heartbeat)

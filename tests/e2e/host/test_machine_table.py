@@ -247,6 +247,30 @@ def test_a_tenant_reaches_only_the_listed_destinations_even_after_an_nftables_fl
     assert reached(ACME, f"{ACME.address}:40001") == set(DESTINATIONS)
 
 
+def test_a_standby_passes_counts_and_records_nothing_at_the_port_for_devices(site: Site) -> None:
+    device = site.listen(site.outside, 7000)
+    gateway = site.listen(site.inside[ACME], 20000)
+    uplink = site.machine.ip("-brief", "address", "show", "to", FLOATING).split("@")[0]
+
+    def exchange(response: bytes) -> tuple[list[bytes], list[bytes]]:
+        site.send_as(ACME, 20000, INTERNET, response, DATA)
+        site.send(site.outside, INTERNET, f"{FLOATING}:20000", INITIATION, DATA, FORGED_DATA)
+        return drain(device), drain(gateway)
+
+    assert exchange(RESPONSE) == ([RESPONSE, DATA], [INITIATION, DATA])
+    counted = site.table.read_counters()
+    site.machine.ip("address", "delete", f"{FLOATING}/32", "dev", uplink)
+    # The neighbour goes on sending to this machine, as it does until it learns of a failover.
+    site.outside.ip("route", "add", FLOATING, "via", OWN)
+    assert exchange(RESPONSE.replace(b"abcd", FORGED_DATA[4:8])) == ([], [])
+    assert site.table.read_counters() == counted
+    site.send_as(ACME, 51820, INTERNET, INITIATION)
+    assert source_of(device) == f"{OWN}:20001"
+    site.machine.ip("address", "add", f"{FLOATING}/32", "dev", uplink)
+    # The standby's response has opened no session for FORGED_DATA.
+    assert exchange(RESPONSE) == ([RESPONSE, DATA], [INITIATION, DATA])
+
+
 def test_only_a_dropped_handshake_response_records_its_clients_address(site: Site) -> None:
     def clients() -> list[str]:
         with site.machine.entered():
