@@ -15,9 +15,14 @@ class Hosting:
     # The machine's VRRP decides which member of the group is the holder, and the service hears
     # of that through ``Service.follow_machine``. Otherwise the members and the servers decide.
     machine_decides_role: bool = False
-    # The shortest time between two checks of what only another program could have changed: links,
-    # rules, sysctls, and WireGuard's keys and peers. With 0, each check has its own interval.
-    min_audit_interval_s: float = 0.0
+    # An *audit* looks for what only another program could have changed: links, rules, sysctls, and
+    # WireGuard's keys and peers. After one without a finding, the pause is so many times longer.
+    audit_slowdown: float = 1.0
+    # The pause between two dumps of a WireGuard interface while its peers send no data.
+    # It counts only where the usual pause is shorter.
+    quiet_poll_s: float = 0.0
+    # Likewise between two looks at the health of a service that works.
+    health_interval_s: float = 0.0
     # Another stateful firewall may filter the control interface. Its conntrack entries then need
     # an empty datagram now and then.
     has_other_firewall: bool = True
@@ -26,8 +31,8 @@ class Hosting:
     max_grant_bytes: float = inf
 
     def audit_interval_s(self, usual_s: float) -> float:
-        """Return the seconds between two checks against other programs, given the usual ones."""
-        return max(usual_s, self.min_audit_interval_s)
+        """Return the seconds between two audits that find nothing, given the usual ones."""
+        return usual_s * self.audit_slowdown
 
 
 STANDALONE = Hosting()

@@ -9,12 +9,13 @@ from pathlib import Path
 from wgmap.clock import now
 from wgmap.daemon import collector
 from wgmap.daemon.signals import on_shutdown_signal
-from wgmap.daemon.systemd import notify
+from wgmap.daemon.systemd import notify, watchdog_interval_s
 from wgmap.errors import UnavailableError, WgmapError
 from wgmap.net.tun import Tun
 from wgmap.wg import probe
 from wgmap_agent.config import load
 from wgmap_agent.core.problems import Problems
+from wgmap_agent.daemon.notifier import Notifier
 from wgmap_agent.daemon.service import RETRY_S, Service
 from wgmap_agent.daemon.serving import serve
 from wgmap_agent.daemon.warm_up import warm_up
@@ -34,10 +35,13 @@ async def run(path: Path) -> None:
     warm_up()
     service = Service(path)
     asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, service.reload)
+    interval_s = min(RETRY_S, watchdog_interval_s())
     async with AsyncExitStack() as stack:
         with on_shutdown_signal(service.stop):
             await serve(
                 service,
+                partial(service.run_housekeeping, Notifier(service), interval_s),
+                service.exit_chooser.follow,
                 partial(_start_metrics, service, stack),
                 partial(collector.collect, full_every=FULL_GC_EVERY),
                 collector.trim,

@@ -15,6 +15,8 @@ from wgmap_agent.daemon.service import Service
 async def serve(service: Service, *jobs: Callable[[], Awaitable[object]]) -> None:
     """Run a service until its ``stop`` is called, and ``jobs`` beside it.
 
+    One of those must be ``Service.run_housekeeping``, with the caller's way to report health.
+
     However this ends, the service is closed, and its tunnels stay up. Raises ConfigError, or
     ConflictError if another agent has the control socket. Any other exception is a bug.
     """
@@ -26,9 +28,8 @@ async def serve(service: Service, *jobs: Callable[[], Awaitable[object]]) -> Non
             stack.push_async_callback(control_socket.close)
         finally:
             stack.callback(service.close)
-        own_jobs = service.run_housekeeping, service.gateway.run, service.exit_chooser.follow
         async with asyncio.TaskGroup() as tasks:
-            background = [tasks.create_task(_run(job)) for job in (*own_jobs, *jobs)]
+            background = [tasks.create_task(_run(job)) for job in (service.gateway.run, *jobs)]
             await service.run()
             await service.gateway.repair_before_stop()
             for task in background:

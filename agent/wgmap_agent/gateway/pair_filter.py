@@ -31,6 +31,7 @@ from wgmap.net.nftables.nftrules import Hook
 from wgmap.net.nftables.twin_tables import TwinTables
 from wgmap.net.routes import Redirect
 from wgmap.net.tun import Tun
+from wgmap_agent.core.hosting import STANDALONE, Hosting
 from wgmap_agent.core.packet import read_addresses, read_header, with_checksum
 from wgmap_agent.core.problems import Problems
 from wgmap_agent.gateway.device_filter import BaseFilter
@@ -39,6 +40,7 @@ from wgmap_agent.gateway.pairs import Packet, Pairs
 from wgmap_agent.host.firewall import older_connections
 from wgmap_agent.host.firewall.access_filter import REQUIREMENTS
 from wgmap_agent.host.firewall.table import table_name
+from wgmap_agent.host.pace import Pace
 from wgmap_agent.host.packets import send_raw
 
 MAX_PACKET_BYTES = 2_048  # A longer packet starts the lookup, but is lost.
@@ -81,6 +83,8 @@ class PairFilter(BaseFilter):
         problems: Problems,
         counters: Counter[str],
         flush: Callable[[], None],
+        *,
+        hosting: Hosting = STANDALONE,
     ) -> None:
         """Open the sockets of the devices' ACL filter. Raises NetworkError.
 
@@ -92,6 +96,8 @@ class PairFilter(BaseFilter):
         self._counters = counters
         self._denied_before = counters["packet_denied"]  # by former filters
         self._flush = flush
+        self._hosting = hosting
+        self._pace = Pace()
         self._tables = PairTables(_table_name(layout.interface), layout)
         self._retry_at = -inf
         self._reader_lock = asyncio.Lock()
@@ -134,7 +140,8 @@ class PairFilter(BaseFilter):
     async def _check_forever(self, network: Network) -> NoReturn:
         expire_at = now() + EXPIRY_INTERVAL_S
         while True:
-            await asyncio.sleep(CHECK_INTERVAL_S)
+            audit_s = min(self._hosting.audit_interval_s(CHECK_INTERVAL_S), expire_at - now())
+            await self._pace.wait(CHECK_INTERVAL_S, audit_s)
             await self._repair_path(network)
             with suppress(NetworkError):  # The next round tries again.
                 if now() >= expire_at:
@@ -185,6 +192,7 @@ class PairFilter(BaseFilter):
         except NetworkError as error:
             self._is_current = False
             self._retry_at = now() + RETRY_S
+            self._pace.hasten()  # Each check ends with another attempt.
             self._report(error)
             return
         self._is_current = True
@@ -227,6 +235,7 @@ class PairFilter(BaseFilter):
                 await network.set_redirect(redirect)
         except (NetworkError, UnavailableError) as error:
             self._path_error = error
+            self._pace.hasten()
             self._resources.close()
             self._tun = None
         else:

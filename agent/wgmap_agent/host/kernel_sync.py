@@ -27,6 +27,7 @@ from wgmap_agent.core.types import SET_KINDS, Kind, Saved, State, StateChange, S
 from wgmap_agent.host import desired, forwarding, routing
 from wgmap_agent.host.firewall.enforcement import Enforcement
 from wgmap_agent.host.kernel import KINDS, Changed, Kernel, order_changes
+from wgmap_agent.host.pace import Pace
 
 SETTLE_S = 0.01  # from a kernel event until the state is read, because events come in bursts
 # The shortest time between two scans of the underlay while other programs keep changing routes.
@@ -110,7 +111,9 @@ class KernelSync:
         self._tunnel_routes: dict[StateKey, StateChange] = {}  # likewise
         self._changed = Changed.NOTHING  # by other programs, since the last scan
         self._last_scan_at = 0.0
-        self._next_full_read_at = now() + FULL_READ_INTERVAL_S
+        self._forwarding_pace = Pace()
+        self._full_read_s = path.hosting.audit_interval_s(FULL_READ_INTERVAL_S)
+        self._next_full_read_at = now() + self._full_read_s
         self._next_scan_at = self._next_full_read_at
 
     async def open(self) -> None:
@@ -243,7 +246,7 @@ class KernelSync:
             self._changed is not Changed.FOREIGN_ROUTES or self._next_full_read_at <= now()
         )
         if is_full_read:
-            self._next_full_read_at = now() + FULL_READ_INTERVAL_S
+            self._next_full_read_at = now() + self._full_read_s
         self._changed = Changed.NOTHING
         self._last_scan_at = now()
         self._next_scan_at = self._next_full_read_at
@@ -263,6 +266,7 @@ class KernelSync:
     def _follow_underlay(self, underlay: desired.Underlay) -> None:
         has_moved = underlay.addresses != self.underlay.addresses
         self.underlay = underlay
+        self._forwarding_pace.hasten()
         self._report_lost_networks()
         self.follow_floating_address()
         self._path.flush()
@@ -340,10 +344,11 @@ class KernelSync:
         """Check that the host is ready to forward; periodically, if it serves others."""
         identity = self._path.agent.identity
         while True:
-            self.check_readiness()
+            obstacles = self.check_readiness()
             if not (identity.is_exit or identity.networks or identity.group):
                 return
-            await asyncio.sleep(FORWARDING_CHECK_S)
+            audit_s = self._path.hosting.audit_interval_s(FORWARDING_CHECK_S)
+            await self._forwarding_pace.wait(FORWARDING_CHECK_S, 0.0 if obstacles else audit_s)
 
     def lost_networks(self) -> dict[IPNetwork, str]:
         """Return the connected networks that overlay routes shadow, with their interfaces."""

@@ -6,22 +6,28 @@ threads reach the service only through that loop's ``call_soon_threadsafe``.
 
 import asyncio
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import NamedTuple, NoReturn
+from typing import NamedTuple
 
+from wgmap.clock import now
+from wgmap.daemon import log
 from wgmap.protocol.shared_gateways import MAX_PROBLEM
 from wgmap_agent.core.control.holding import SPLIT_FIX
 from wgmap_agent.core.hosting import Hosting
 from wgmap_agent.core.problems import Note
-from wgmap_agent.core.types import Status
 from wgmap_agent.daemon import serving
 from wgmap_agent.daemon.service import Service
 from wgmap_agent.shared_gateway import notes, tenant_bounds
 
-# A tenant's namespace has no other program, and no other firewall.
+NOTES_INTERVAL_S = 10.0
 HOSTING = Hosting(
     machine_decides_role=True,
-    min_audit_interval_s=30.0,
+    audit_slowdown=60.0,  # A tenant's namespace has no other program.
+    # A tunnel's silence is dated to the dump before it. With WireGuard's 10 s for an answer, this
+    # must stay below ``Settings.lost_s``.
+    quiet_poll_s=4.0,
+    health_interval_s=NOTES_INTERVAL_S,
     has_other_firewall=False,
     max_grant_bytes=tenant_bounds.MAX_GRANT_BYTES,
 )
@@ -44,30 +50,50 @@ async def serve(service: Service, name: str, on_health: Callable[[Health], None]
 
     Raises ConfigError or ConflictError. Any other exception is a bug; a new ``Service`` may follow.
     """
-    del name
-    await serving.serve(service, partial(_watch_health, service, on_health))
+    source = log.source_of_thread(name)
+    # The executor's threads are started from this one, so they inherit its namespaces.
+    executor = ThreadPoolExecutor(tenant_bounds.EXECUTOR_THREADS, initializer=source.attach)
+    asyncio.get_running_loop().set_default_executor(executor)
+    reporter = HealthReporter(service, on_health)
+    await serving.serve(service, partial(service.run_housekeeping, reporter.check))
 
 
-async def _watch_health(service: Service, on_health: Callable[[Health], None]) -> NoReturn:
-    reported = None
-    while True:
-        status = service.status()
-        problems = (Note(problem.what, problem.fix) for problem in status.problems)
-        health = Health(_complaint(status), notes.choose([*problems, *status.notes]))
-        if health != reported:
-            reported = health
-            on_health(health)
-        await asyncio.sleep(1.0)
+class HealthReporter:
+    """Reports a service's health when it changes.
 
+    The complaint is cheap. The notes need a whole status and the kernel's samples of dropped
+    packets, so they are read only with a new complaint, and every NOTES_INTERVAL_S.
+    """
 
-def _complaint(status: Status) -> str:
-    if not status.registered:
-        text = "its agent is not registered"
-    elif status.gateway is None or not status.gateway.is_running:
-        text = "its gateway does not run"
-    elif any(problem.fix == SPLIT_FIX for problem in status.problems):
-        return SPLIT_BRAIN
-    else:
-        return ""
-    causes = [problem.what for problem in status.problems if problem.peer is None]
-    return notes.printable(": ".join([text, *causes[:1]]), MAX_PROBLEM)
+    def __init__(self, service: Service, on_health: Callable[[Health], None]) -> None:
+        self._service = service
+        self._on_health = on_health
+        self._reported: Health | None = None
+        self._next_notes_at = 0.0
+
+    def check(self) -> None:
+        """Look at the service, and call ``on_health`` if its health differs from the last one."""
+        complaint = self._complaint()
+        is_known = self._reported is not None and complaint == self._reported.complaint
+        if is_known and now() < self._next_notes_at:
+            return
+        self._next_notes_at = now() + NOTES_INTERVAL_S
+        status = self._service.status()
+        problems = [Note(problem.what, problem.fix) for problem in status.problems]
+        health = Health(complaint, notes.choose([*problems, *status.notes]))
+        if health != self._reported:
+            self._reported = health
+            self._on_health(health)
+
+    def _complaint(self) -> str:
+        problems = self._service.problems.all(now())
+        if not self._service.is_registered:
+            text = "its agent is not registered"
+        elif self._service.gateway.runner is None:
+            text = "its gateway does not run"
+        elif any(problem.fix == SPLIT_FIX for problem in problems):
+            return SPLIT_BRAIN
+        else:
+            return ""
+        causes = [problem.what for problem in problems[:1]]
+        return notes.printable(": ".join([text, *causes]), MAX_PROBLEM)

@@ -3,6 +3,9 @@
 Under journald a line starts with its priority (``<6>``) and has no time, because the journal adds
 one. Elsewhere it starts with the local time. Private keys and raw bytes are never logged: for any
 ``bytes`` other than a public key, only the length is written.
+
+In a process that serves several tenants, each thread names its ``Source``. Its lines then end with
+``tenant=NAME``, and count against that tenant's quota.
 """
 
 import json
@@ -10,15 +13,64 @@ import logging
 import os
 import re
 import sys
+import threading
 from contextlib import suppress
 from typing import Any, TextIO
 
+from wgmap.clock import now
+from wgmap.limits.token_bucket import Rate, RateLimiter
 from wgmap.wg.keys import PublicKey
 
 VERBOSE_VARIABLE = "WGMAP_VERBOSE"  # "1" in the environment has the effect of --verbose
 MAX_VALUE = 400  # characters; a longer value loses its middle
 _UNQUOTED = re.compile(r"[A-Za-z0-9_.:/@%+,\[\]<>=-]+")
 _PRIORITIES = ((logging.ERROR, 3), (logging.WARNING, 4), (logging.INFO, 6), (0, 7))
+SOURCE_RATE = Rate(per_s=200 / 60, burst=200)  # lines of one ``Source``
+_thread = threading.local()  # Its attribute ``source`` is the thread's ``Source``, if it has one.
+
+
+class Source:
+    """The tenant for which some threads work, with its quota of log lines.
+
+    Without the quota, a tenant could use up the journal's rate limit for the whole process.
+    """
+
+    def __init__(self, tenant: str) -> None:
+        self.tenant = tenant
+        self._limit = RateLimiter(SOURCE_RATE)
+        self._suppressed = 0
+
+    def attach(self) -> None:
+        """Count the calling thread's lines as this tenant's from now on."""
+        _thread.source = self
+
+    def label_line(self) -> str | None:
+        """Count a line, and return the text to append to it; None if it exceeds the quota."""
+        if not self._limit.allows(None, now()):
+            self._suppressed += 1
+            return None
+        values: dict[str, Any] = {"tenant": self.tenant}
+        if self._suppressed:
+            values["suppressed_lines"] = self._suppressed
+            self._suppressed = 0
+        return render("", values)
+
+
+def source_of_thread(tenant: str) -> Source:
+    """Attach the calling thread to a tenant. If it had that tenant before, the quota goes on."""
+    source: Source | None = getattr(_thread, "source", None)
+    if source is None or source.tenant != tenant:
+        source = Source(tenant)
+        source.attach()
+    return source
+
+
+def _label(record: logging.LogRecord) -> bool:
+    """Give a record the label of the thread's source, and return whether it may be written."""
+    source: Source | None = getattr(_thread, "source", None)
+    label = source.label_line() if source else ""
+    record.label = label
+    return label is not None
 
 
 def setup(
@@ -31,6 +83,7 @@ def setup(
     out = stream if stream is not None else sys.stderr
     handler = logging.StreamHandler(out)
     handler.setFormatter(_Formatter(program, journal="JOURNAL_STREAM" in os.environ))
+    handler.addFilter(_label)
     if max_bytes and out.seekable():
         handler.addFilter(lambda _: _truncate_if_full(out, max_bytes))
     root = logging.getLogger()
@@ -119,7 +172,9 @@ class _Formatter(logging.Formatter):
         text = record.getMessage()
         if record.exc_info:
             text += " " + _format_value(self.formatException(record.exc_info))
-        line = f"{record.name.removeprefix('wgmap.')}: {_one_line(text)}"
+        line = (
+            f"{record.name.removeprefix('wgmap.')}: {_one_line(text)}{getattr(record, 'label', '')}"
+        )
         if self._journal:
             priority = next(number for level, number in _PRIORITIES if record.levelno >= level)
             return f"<{priority}>{line}"

@@ -17,6 +17,7 @@ from wgmap.errors import WgmapError
 from wgmap.net.errors import NetworkError
 from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.control.name_queries import NameQueries
+from wgmap_agent.core.hosting import STANDALONE, Hosting
 from wgmap_agent.core.problems import Problems
 from wgmap_agent.core.types import Identity
 from wgmap_agent.host.names.dns import Forwarder
@@ -47,12 +48,15 @@ class Names:
         queries: NameQueries,
         flush: Callable[[], None],
         problems: Problems,
+        *,
+        hosting: Hosting = STANDALONE,
     ) -> None:
         """Start the host's DNS service: its forwarder, and the task that maintains its sockets.
 
         ``flush`` is passed on to ``Forwarder``. Raises NetworkError.
         """
         self._problems = problems
+        self._audit_s = hosting.audit_interval_s(INTERVAL_S)
         self.forwarder = Forwarder(
             config.names.domain,
             config.agent.overlay,
@@ -90,12 +94,13 @@ class Names:
 
     async def _reconcile_forever(self) -> NoReturn:
         while True:
-            await self._reconcile_sockets()
+            are_open = await self._reconcile_sockets()
             if self._resolved is not None:
                 await self._reconcile_resolved(self._resolved)
-            await asyncio.sleep(INTERVAL_S)
+            await asyncio.sleep(self._audit_s if are_open else INTERVAL_S)
 
-    async def _reconcile_sockets(self) -> None:
+    async def _reconcile_sockets(self) -> bool:
+        """Open the missing sockets, and return whether all are open."""
         errors = []
         for listener in self._listeners:
             try:
@@ -106,6 +111,7 @@ class Names:
             self._problems.add(now(), Listener, f"{NO_NAMES}: {errors[0]}", socket_fix(errors[0]))
         else:
             self._problems.remove(Listener)
+        return not errors
 
     async def _reconcile_resolved(self, resolved: Resolved) -> None:
         try:

@@ -10,6 +10,7 @@ import re
 import subprocess
 from collections.abc import Collection, Iterable
 from functools import partial
+from pathlib import Path
 
 from wgmap.net.errors import NetworkError, suppress_errno
 from wgmap.net.nftables import nftmaps, nftrules, nftsets
@@ -28,7 +29,8 @@ _STATIC = "# static"  # likewise
 _STATIC_MAP = re.compile(
     rf"^(map|set) (\w+) {{ type ([^;]+); size (\d+);.* {_STATIC}$", re.MULTILINE
 )
-_overdue: set["Rules"] = set()  # the tables for which nft runs again after a timeout
+# The tables for which nft runs again after a timeout, each with its network namespace.
+_overdue: dict["Rules", int] = {}
 
 
 class NftUnfinishedError(NetworkError):
@@ -36,8 +38,15 @@ class NftUnfinishedError(NetworkError):
 
 
 def is_nft_overdue() -> bool:
-    """Return whether a thread of this process is running nft again, because it was too slow."""
-    return bool(_overdue)
+    """Return whether nft runs again in this thread's network namespace, because it was too slow.
+
+    Any thread of the process may be running it. Those of other namespaces serve other tenants.
+    """
+    return bool(_overdue) and _namespace() in tuple(_overdue.values())
+
+
+def _namespace() -> int:
+    return Path("/proc/thread-self/ns/net").stat().st_ino
 
 
 def twinned(*chains: str) -> str:
@@ -253,10 +262,10 @@ class Rules(TableOwner):
                     return self._run_nft_once(script, timeout_s)
                 except NftUnfinishedError as error:
                     if error.errno == errno.ETIMEDOUT:
-                        _overdue.add(self)
+                        _overdue[self] = _namespace()
             return self._run_nft_once(script, last_timeout_s)
         finally:
-            _overdue.discard(self)
+            _overdue.pop(self, None)
 
     def _run_nft_once(self, script: str, timeout_s: float) -> None:
         try:

@@ -52,8 +52,9 @@ from wgmap_agent.core.types import (
     State,
     StateChange,
 )
-from wgmap_agent.daemon import control_socket, service
+from wgmap_agent.daemon import control_socket, notifier, service
 from wgmap_agent.daemon.control_socket import ControlSocket
+from wgmap_agent.daemon.notifier import Notifier
 from wgmap_agent.daemon.service import Service
 from wgmap_agent.host import desired, exit_choice, store
 from wgmap_agent.host.control_client import Json, request
@@ -174,7 +175,7 @@ async def test_an_agent_that_has_not_started_is_not_ready_and_feeds_the_watchdog
         manager.bind(str(tmp_path / "notify"))
         manager.settimeout(5)
         monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "notify"))
-        keeping = asyncio.create_task(waiting.run_housekeeping())
+        keeping = asyncio.create_task(waiting.run_housekeeping(Notifier(waiting), 0.01))
         await asyncio.sleep(0)
         assert manager.recv(500) == b"STATUS=not registered"
         assert manager.recv(500) == b"WATCHDOG=1"
@@ -185,16 +186,15 @@ async def test_a_problem_is_logged_when_it_begins_and_when_it_ends(
     waiting: Service, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     rounds = list[tuple[str, ...]]()
-    monkeypatch.setattr(service, "RETRY_S", 0.01)
-    monkeypatch.setattr(service, "notify", lambda *lines: rounds.append(lines))
+    monkeypatch.setattr(notifier, "notify", lambda *lines: rounds.append(lines))
     caplog.set_level("INFO")
     waiting.problems.add(now(), "key", "the disk is full", "make room")
-    keeping = asyncio.create_task(waiting.run_housekeeping())
+    keeping = asyncio.create_task(waiting.run_housekeeping(Notifier(waiting), 0.01))
     await eventually(lambda: len(rounds) > 6)
     waiting.problems.remove("key")
     await eventually(lambda: len(rounds) > 12 and len(caplog.messages) > 1)
     keeping.cancel()
-    assert [line.split()[0] for line in caplog.messages] == ["the", "solved"]
+    assert [line.split()[0] for line in caplog.messages] == ["the", "not", "solved"]
 
 
 class NoTun(FileIO):
@@ -262,8 +262,8 @@ async def test_the_unit_is_ready_once_the_addresses_are_set_although_no_server_a
 
     monkeypatch.setattr(service, "Loop", Slow)
     monkeypatch.setattr(service, "RETRY_S", 0.01)
-    monkeypatch.setattr(service, "notify", notify)
-    keeping = asyncio.create_task(waiting.run_housekeeping())
+    monkeypatch.setattr(notifier, "notify", notify)
+    keeping = asyncio.create_task(waiting.run_housekeeping(Notifier(waiting), 0.01))
     running = asyncio.create_task(waiting.run())
     await eventually(lambda: waiting.loop)
     await rounds_pass()
@@ -345,7 +345,7 @@ async def test_a_start_is_repeated_and_no_link_comes_up_until_nft_has_loaded_the
 
 @pytest.mark.parametrize(
     ("is_overdue", "age_s", "is_extended"),
-    [(True, 0, True), (False, 0, False), (True, service.MAX_SLOW_START_S, False)],
+    [(True, 0, True), (False, 0, False), (True, notifier.MAX_SLOW_START_S, False)],
 )
 async def test_a_slow_nft_is_a_problem_and_extends_the_start_timeout_but_not_forever(
     waiting: Service,
@@ -355,12 +355,14 @@ async def test_a_slow_nft_is_a_problem_and_extends_the_start_timeout_but_not_for
     is_extended: bool,
 ) -> None:
     told = list[str]()
-    monkeypatch.setattr(service, "notify", told.append)
+    monkeypatch.setattr(notifier, "notify", told.append)
     monkeypatch.setattr(service, "is_nft_overdue", lambda: is_overdue)
+    monkeypatch.setattr(notifier, "is_nft_overdue", lambda: is_overdue)
     disconnect = AsyncMock()
     monkeypatch.setattr(waiting.gateway, "disconnect_unless_running", disconnect)
-    waiting._started_at -= age_s
-    keeping = asyncio.create_task(waiting.run_housekeeping())
+    to_systemd = Notifier(waiting)
+    to_systemd._started_at -= age_s
+    keeping = asyncio.create_task(waiting.run_housekeeping(to_systemd))
     await eventually(lambda: "WATCHDOG=1" in told)
     keeping.cancel()
     assert ("EXTEND_TIMEOUT_USEC=90000000" in told) == is_extended
@@ -670,7 +672,6 @@ async def test_a_status_notification_is_retried_if_the_socket_of_systemd_is_full
     waiting: Service, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise `systemctl status` would show an outdated state."""
-    monkeypatch.setattr(service, "RETRY_S", 0.01)
     monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "notify"))
     kind = socket.SOCK_DGRAM | socket.SOCK_NONBLOCK
     with (
@@ -682,7 +683,7 @@ async def test_a_status_notification_is_retried_if_the_socket_of_systemd_is_full
         with suppress(BlockingIOError):
             while other.send(b"another service"):
                 pass
-        keeping = asyncio.create_task(waiting.run_housekeeping())
+        keeping = asyncio.create_task(waiting.run_housekeeping(Notifier(waiting), 0.01))
         await asyncio.sleep(0)
         told = set[bytes]()
 
