@@ -1,9 +1,9 @@
 """A gateway's client of the map servers: queries with retries, and polls for changes.
 
 A gateway caches the servers' answers about devices and their grants, and must learn when one is no
-longer true. So it polls twice a second for the prefixes that have changed. These polls are the
-*feed*. The caller gets each result as a ``ChangeSet``, and *refreshes* (asks again for) its answers
-about those prefixes. All its other answers count as confirmed.
+longer true. So it polls the *feed* of the prefixes that have changed; ``feed`` decides when. The
+caller gets each result as a ``ChangeSet``, and *refreshes* (asks again for) its answers about those
+prefixes. All its other answers count as confirmed.
 
 That misses no change only if no answer is older than the feed, so both carry an index of the log.
 Suppose that the device 10.9.0.7 is revoked at index 41, and a poll has reported the changes up to
@@ -11,8 +11,8 @@ Suppose that the device 10.9.0.7 is revoked at index 41, and a poll has reported
 the client drops that answer, and repeats the query. It also drops an answer that is older than the
 last one to the same query, which would bring back a right until the next poll.
 
-A refresh that gets no answer fails after MAX_UNCONFIRMED_POLLS answered polls, not after some time.
-Polls are answered only with a quorum, so an outage of the servers fails no refresh.
+A refresh that gets no answer fails after MAX_UNCONFIRMED_POLLS answered periodic polls, not after
+some time. Polls are answered only with a quorum, so an outage of the servers fails no refresh.
 
 ``wgmap.protocol.devices`` has the messages. Nothing here does I/O.
 """
@@ -24,10 +24,9 @@ from dataclasses import dataclass, field
 from ipaddress import IPv6Address
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
-from wgmap.addresses import IPNetwork, prefix_from_bytes
 from wgmap.protocol.devices import (
     SITES_PER_ANSWER,
-    ChangeQuery,
+    ChangeNotice,
     Changes,
     DeviceAnswer,
     DeviceQuery,
@@ -38,6 +37,8 @@ from wgmap.protocol.devices import (
     SiteAnswer,
     SiteEndpoint,
     SiteQuery,
+    ToGateway,
+    ToServer,
     decode_to_gateway,
     encode,
 )
@@ -45,8 +46,8 @@ from wgmap.protocol.parts import Reassembly
 from wgmap.protocol.timing import ANSWER_TIMEOUT_S
 from wgmap_agent.core.control.retries import Attempts, RetrySchedule
 from wgmap_agent.core.schedule import NEVER, BoundedDict, Timers
+from wgmap_agent.gateway.feed import ChangeSet, Feed
 
-POLL_INTERVAL_S = 0.5  # from one answer about changes to the next query
 MAX_PENDING = (
     2_048  # queries of each type, so that a flood of one type leaves capacity for the other
 )
@@ -64,13 +65,6 @@ SITE_QUERY_POLLS = (1, 2, 3, 4, 6, 8, 16, 32, 64, 128, 256)
 Query: TypeAlias = DeviceQuery | PairQuery
 # It gets the time, the query, and its DeviceAnswer or PairAnswer, or None if no server answered.
 OnAnswer: TypeAlias = Callable[[float, Any, Any], None]
-
-
-class ChangeSet(NamedTuple):
-    """The result of a poll of the map servers: prefixes whose devices or grants changed."""
-
-    has_policy: bool
-    prefixes: tuple[IPNetwork, ...] | None  # whose answers may have changed; None: all of them
 
 
 class Listener(Protocol):
@@ -91,6 +85,9 @@ class Listener(Protocol):
 
         The device may have changed since, so its data must come from a lookup.
         """
+
+    def on_hints_wanted(self, now: float) -> None:
+        """Handle the news that a server or another member has started, and so has no hints."""
 
     def on_site(self, now: float, site: SiteEndpoint) -> None:
         """Handle a site's endpoint from ``list_sites``. Another server may have a newer one."""
@@ -139,7 +136,6 @@ class ServerClient:
         self._schedule = schedule
         self._listener = listener
         self._counters = counters
-        self._rng = rng
         self._datagrams: list[tuple[IPv6Address, bytes]] = []
         self._reassembly = Reassembly()  # Only answers can be long.
         self._pending: dict[type, dict[Query, _Pending]] = {DeviceQuery: {}, PairQuery: {}}
@@ -147,29 +143,24 @@ class ServerClient:
         self._pending_refreshes = 0
         self._unconfirmed: OrderedDict[Query, _Unconfirmed] = OrderedDict()  # the oldest first
         self._site_pages: dict[IPv6Address, _PendingPage] = {}  # by server
-        self.answered_polls = 0
-        self._feed_server: IPv6Address | None = None  # It has answered the last poll.
-        self._poll: ChangeQuery | None = None  # while it is unanswered
-        self._poll_attempts = Attempts()
-        self._last_changes: Changes | None = None
+        self.feed = Feed(timers, schedule, self, rng)
+        self._last_server: IPv6Address | None = None  # It has sent the last answer, so had a lease.
         self._ahead = BoundedDict[Query, _Ahead](MAX_AHEAD)  # the last answers, if beyond the feed
-        self._polled_at = -NEVER  # when the last answered poll was sent
-        self.answered_at: float | None = None  # the time of the last answer to a poll
 
     @property
     def is_refreshing(self) -> bool:
-        """Whether a changed device or ACL address pair still waits for a server's new answer."""
-        return bool(self._unconfirmed)
+        """Whether a poll, or a changed device or ACL address pair, waits for a server's answer."""
+        return bool(self._unconfirmed) or self.feed.is_catching_up
 
     @property
     def confirmed_at(self) -> float:
         """The time at which the gateway's cached answers were last known current, or -NEVER."""
         oldest = next(iter(self._unconfirmed.values()), None)
-        return self._polled_at if oldest is None else oldest.confirmed_at
+        return self.feed.confirmed_at if oldest is None else oldest.confirmed_at
 
     def start(self, now: float) -> None:
         """Begin to poll for changes."""
-        self._send_poll(now)
+        self.feed.start(now)
 
     def ask(self, now: float, query: Query, on_answer: OnAnswer) -> bool:
         """Send a device or ACL lookup for which a packet waits; return False if too many are open.
@@ -193,8 +184,9 @@ class ServerClient:
 
         An urgent one goes to the front. The queue has each lookup only once, but no size limit.
         """
-        last_poll = self.answered_polls + MAX_UNCONFIRMED_POLLS
-        self._unconfirmed.setdefault(query, _Unconfirmed(on_answer, last_poll, self._polled_at))
+        last_poll = self.feed.periodic_polls + MAX_UNCONFIRMED_POLLS
+        unconfirmed = _Unconfirmed(on_answer, last_poll, self.feed.confirmed_at)
+        self._unconfirmed.setdefault(query, unconfirmed)
         self._refreshes[query] = on_answer
         if is_urgent:
             self._refreshes.move_to_end(query, last=False)
@@ -207,22 +199,30 @@ class ServerClient:
         self._refreshes.pop(query, None)
         self._finish(query)
 
-    def send_hint(self, hint: Hint) -> None:
+    def send(self, server: IPv6Address, message: ToServer) -> None:
+        """Send a message once, to the map server with a control address."""
+        self._datagrams.append((server, encode(message)))
+
+    def send_hint(self, hint: Hint, repeats: int = 0) -> None:
         """Tell the gateway group's other hosts, through a map server, that a device is connected.
 
-        The message goes once to a server that just had a lease, and is not acknowledged.
+        The message is not acknowledged. It goes to the server that has answered last, which may
+        have died since. So the ``repeats`` of a hint go to the subscribed servers in turn.
         """
-        server = self._feed_server or self._schedule().servers.all[0].info.control_address
-        self._datagrams.append((server, encode(hint)))
+        first = self._last_server or self._schedule().servers.all[0].info.control_address
+        servers = self.feed.subscribed_servers if self.feed.is_subscribed else [first]
+        start = servers.index(first) if first in servers else 0
+        self.send(servers[(start + repeats) % len(servers)], hint)
 
-    def list_sites(self) -> None:
-        """Ask for the last endpoints of the group's sites, after the next poll.
+    def list_sites(self, now: float) -> None:
+        """Ask for the last endpoints of the group's sites, after the next periodic poll.
 
         Every server is asked, because a hint goes to only one. They answer only the holder.
         """
-        first = _PendingPage(SiteQuery(), self.answered_polls)
+        first = _PendingPage(SiteQuery(), self.feed.periodic_polls)
         servers = self._schedule().servers.all
         self._site_pages = {server.info.control_address: first for server in servers}
+        self.feed.poll_soon(now)
 
     def take_datagrams(self) -> list[tuple[IPv6Address, bytes]]:
         """Return and clear the datagrams for the servers' LISP port."""
@@ -243,9 +243,15 @@ class ServerClient:
         except ValueError:
             self._counters["messages_invalid"] += 1
             return
+        self._dispatch(now, source, message)
+
+    def _dispatch(self, now: float, source: IPv6Address, message: ToGateway) -> None:
         match message:
             case Changes():
-                self._on_changes(now, source, message)
+                self._last_server = source
+                self.feed.on_changes(now, source, message)
+            case ChangeNotice():
+                self.feed.on_notice(now, source, message)
             case DeviceAnswer():
                 self._on_answer(now, source, DeviceQuery(message.key), message)
             case PairAnswer():
@@ -259,14 +265,6 @@ class ServerClient:
             case SiteAnswer():
                 self._on_sites(now, source, message)
 
-    def _attempt(self, now: float, query: Query | ChangeQuery, attempts: Attempts) -> float:
-        """Send a request to the next map servers; return the time of its retransmission."""
-        schedule = self._schedule()
-        datagram = encode(query)
-        for address in schedule.attempt(now, attempts):
-            self._datagrams.append((address, datagram))
-        return schedule.deadline(now, attempts)
-
     # Queries
 
     def _send_query(self, now: float, query: Query) -> None:
@@ -275,7 +273,12 @@ class ServerClient:
             self._give_up(now, query, pending)
             return
         self._counters["queries"] += 1
-        deadline = self._attempt(now, query, pending.attempts)
+        if pending.attempts.repeats:  # A poll tells an outage from a query that is ignored.
+            self.feed.poll_soon(now)
+        schedule = self._schedule()
+        for server in schedule.attempt(now, pending.attempts):
+            self.send(server, query)
+        deadline = schedule.deadline(now, pending.attempts)
         self._timers.call_at(min(deadline, pending.expires_at), self._send_query, query)
 
     def _give_up(self, now: float, query: Query, pending: _Pending) -> None:
@@ -307,14 +310,15 @@ class ServerClient:
         elif pending := self._finish(query):
             self._schedule().on_answer(now, pending.attempts, source)
             self._unconfirmed.pop(query, None)
-            if self._last_changes is not None and answer.index > self._last_changes.position:
+            self._last_server = source
+            if self.feed.last is not None and answer.index > self.feed.last.position:
                 self._ahead[query] = _Ahead(answer.index, now)
             pending.on_answer(now, query, answer)
 
     def _fail_overdue_refreshes(self, now: float) -> None:
         while self._unconfirmed:
             query, oldest = next(iter(self._unconfirmed.items()))
-            if self.answered_polls < oldest.last_poll:
+            if self.feed.periodic_polls < oldest.last_poll:
                 return
             self.cancel(query)
             oldest.on_answer(now, query, None)
@@ -328,11 +332,13 @@ class ServerClient:
 
     # The endpoints of sites
 
-    def _send_site_queries(self) -> None:
+    def _send_site_queries(self, now: float) -> None:
         for server, page in list(self._site_pages.items()):
-            polls = self.answered_polls - page.first_poll
+            polls = self.feed.periodic_polls - page.first_poll
             if polls in SITE_QUERY_POLLS:
-                self._datagrams.append((server, encode(page.query)))
+                self.send(server, page.query)
+                if polls == SITE_QUERY_POLLS[2]:  # If the server is dead, the polls can end.
+                    self.feed.renew(now, server)
             elif polls > SITE_QUERY_POLLS[-1]:
                 del self._site_pages[server]
 
@@ -345,8 +351,9 @@ class ServerClient:
             self._listener.on_site(now, site)
         if len(answer.sites) == SITES_PER_ANSWER:
             query = SiteQuery(answer.sites[-1].key)
-            self._site_pages[source] = _PendingPage(query, self.answered_polls)
-            self._datagrams.append((source, encode(query)))
+            self._site_pages[source] = _PendingPage(query, self.feed.periodic_polls)
+            self.send(source, query)
+            self.feed.poll_soon(now)
 
     # The feed of changes
 
@@ -354,37 +361,29 @@ class ServerClient:
         """Return whether an answer's log index is not behind the last poll or last answer."""
         if query in self._ahead and index < self._ahead[query].log_index:
             return False
-        return self._last_changes is not None and index >= self._last_changes.position
+        return self.feed.last is not None and index >= self.feed.last.position
 
-    def _send_poll(self, now: float) -> None:
-        if self._poll is None:
-            nonce = self._rng.getrandbits(63)
-            last = self._last_changes
-            self._poll = (
-                ChangeQuery(nonce, last.cluster, last.position) if last else ChangeQuery(nonce)
-            )
-            self._poll_attempts = Attempts(has_priority=True)
-        deadline = self._attempt(now, self._poll, self._poll_attempts)
-        self._timers.call_at(deadline, self._send_poll)
+    def needs_polls(self) -> bool:
+        """Return whether a refresh or a site query waits. A dead server's site query does not."""
+        if self._unconfirmed:
+            return True
+        return any(server in self._site_pages for server in self.feed.subscribed_servers)
 
-    def _on_changes(self, now: float, source: IPv6Address, changes: Changes) -> None:
-        if self._poll is None or changes.nonce != self._poll.nonce:
-            return
-        is_continuation = changes.cluster == self._poll.cluster
-        self._poll = None
-        asked_at = min(self._poll_attempts.asked_at.values())
-        self._forget_ahead(asked_at - ANSWER_TIMEOUT_S if is_continuation else NEVER)
-        self._schedule().on_answer(now, self._poll_attempts, source)
-        self._feed_server = source
-        self._last_changes = changes
-        self._timers.call_at(now + POLL_INTERVAL_S, self._send_poll)
-        prefixes = _parse_prefixes(changes.prefixes) if is_continuation else None
-        self._listener.on_changes(now, ChangeSet(changes.has_policy, prefixes))
-        self._polled_at = asked_at  # only now: the listener's refreshes need the former time
-        self.answered_at = now
-        self.answered_polls += 1
+    def on_changes(
+        self, now: float, changes: ChangeSet, asked_at: float, *, is_new_cluster: bool
+    ) -> None:
+        """Pass on the changes from a poll that was first sent at ``asked_at``."""
+        self._forget_ahead(NEVER if is_new_cluster else asked_at - ANSWER_TIMEOUT_S)
+        self._listener.on_changes(now, changes)
+
+    def on_periodic_poll(self, now: float) -> None:
+        """Fail overdue refreshes and repeat site queries, because a quorum has answered."""
         self._fail_overdue_refreshes(now)
-        self._send_site_queries()
+        self._send_site_queries(now)
+
+    def on_hints_wanted(self, now: float) -> None:
+        """Pass on the news that a server or another member has no hints."""
+        self._listener.on_hints_wanted(now)
 
     def _forget_ahead(self, before: float) -> None:
         """Forget the log indexes of answers that were newer than the last poll when they came.
@@ -393,11 +392,3 @@ class ServerClient:
         """
         for query in [query for query, each in self._ahead.items() if each.received_at < before]:
             del self._ahead[query]
-
-
-def _parse_prefixes(prefixes: tuple[bytes, ...] | None) -> tuple[IPNetwork, ...] | None:
-    """Decode a poll's changed prefixes. Return None, meaning "all", if any is invalid."""
-    try:
-        return None if prefixes is None else tuple(map(prefix_from_bytes, prefixes))
-    except ValueError:
-        return None

@@ -7,7 +7,7 @@ from typing import Protocol
 from wgmap.addresses import IPNetwork, prefix_from_bytes
 from wgmap.protocol.devices import Device
 from wgmap.wg.keys import PublicKey
-from wgmap_agent.gateway.client import ChangeSet
+from wgmap_agent.gateway.feed import ChangeSet
 from wgmap_agent.gateway.pairs import Pair, Pairs
 
 
@@ -19,7 +19,7 @@ class DeviceFilter(Protocol):
     """
 
     def on_changes(self, now: float, changes: ChangeSet, /) -> None:
-        """Update the ACL with the changes from a poll of the map servers, twice a second."""
+        """Update the ACL with the changes from a poll of the map servers."""
 
     def on_adopted(self, key: PublicKey, prefixes: tuple[IPNetwork, ...], /) -> None:
         """Register a device of the previous run, which stays connected while no server answers."""

@@ -61,6 +61,7 @@ RESPONDER = (
     MetricSpec("device.lookup", "Lookups of a device's key by a gateway."),
     MetricSpec("device.pair_lookup", "Lookups of the rights of a pair of addresses by a gateway."),
     MetricSpec("device.hint", "Hints about a device's endpoint, for the standby gateways."),
+    MetricSpec("device.notice", "Notices that make a gateway poll for changes, without retries."),
     MetricSpec("feed.dropped", "Messages to the replica that could not be sent."),
     MetricSpec("peer_notification.timed_out", "Peer notifications that were never acknowledged."),
     MetricSpec("names.received", "DNS queries for names of peers that were answered."),

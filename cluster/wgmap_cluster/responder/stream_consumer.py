@@ -6,8 +6,8 @@ rows, or a snapshot of all rows if the responder is new or too far behind.
 
 Both yield ``Effects``, a summary of what has changed for agents, from which ``notifier`` decides
 whom to notify. For a snapshot they are found by comparing the old tables with the new ones.
-Gateways are not notified about their devices. They poll the ``ChangeFeed``, a list of the recently
-changed prefixes, which is filled here too. Start reading at ``StreamConsumer.apply``.
+Gateways are only told to poll the ``ChangeFeed``, a list of the recently changed prefixes, which is
+filled here too. Start reading at ``StreamConsumer.apply``.
 """
 
 from collections import Counter
@@ -64,6 +64,7 @@ class Effects:
     # Peers, and whole tenants, whose policy verdicts may have changed.
     rechecked_peers: set[PeerNumber] = field(default_factory=set)
     rechecked_tenants: set[TenantId] = field(default_factory=set)
+    changed_feeds: set[TenantId] = field(default_factory=set)  # whose gateways must poll
 
 
 def _collect_effects(tables: Tables, row: Row, effects: Effects) -> None:  # noqa: C901  # a case for each table
@@ -284,6 +285,7 @@ class StreamConsumer:
                     self._invalidate_rights(frame.index, row, effects)
             tables.put(row)
         tables.index = frame.index
+        effects.changed_feeds = self.change_feed.take_changed_tenants()
         for peer in effects.changed:
             self.answers.invalidate(peer)
         if SERVER_SET in effects.changed:

@@ -36,7 +36,7 @@ from wgmap_agent.core.packet import with_checksum
 from wgmap_agent.core.problems import Problems
 from wgmap_agent.core.schedule import Timers
 from wgmap_agent.gateway import pair_filter, pairs
-from wgmap_agent.gateway.client import ChangeSet
+from wgmap_agent.gateway.feed import ChangeSet
 from wgmap_agent.gateway.pair_filter import PairFilter, layout_of
 from wgmap_agent.gateway.pair_tables import MAX_UNUSED_CHAINS, PairTables
 from wgmap_agent.gateway.pairs import NOBODY, Packet, Pair, Pairs
@@ -128,7 +128,7 @@ class Agent(threading.Thread):
 
     def poll(self) -> None:
         """Poll the map server for its changes now."""
-        self._client.start(now())
+        self._client.feed.start(now())
         self._flush()
 
     def _flush(self) -> None:
@@ -143,6 +143,9 @@ class Agent(threading.Thread):
         raise AssertionError(now, hinted)
 
     on_outdated_hint = on_hinted
+
+    def on_hints_wanted(self, now: float) -> None:
+        pass
 
     def on_site(self, now: float, site: SiteEndpoint) -> None:
         raise AssertionError(now, site)

@@ -120,7 +120,7 @@ async def running(settings: Settings) -> AsyncIterator[Runner]:
         await runner.open(stack)
         async with asyncio.TaskGroup() as tasks:
             task = tasks.create_task(runner.run())
-            await eventually(lambda: runner.core.client.answered_at, "the server answers")
+            await eventually(lambda: runner.core.client.feed.answered_at, "the server answers")
             yield runner
             task.cancel()
 

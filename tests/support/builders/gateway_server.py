@@ -16,7 +16,8 @@ from wgmap.identifiers import DEFAULT_TENANT, PeerNumber
 from wgmap.protocol.devices import GATEWAY_PORT, PairQuery, decode_to_server
 from wgmap_agent.core.schedule import Timers
 from wgmap_agent.gateway.client import Listener, ServerClient
-from wgmap_cluster.state.commands import NewPeer, Revoke, SetPolicy
+from wgmap_cluster.responder.actions import Send
+from wgmap_cluster.state.commands import Command, NewPeer, Revoke, SetPolicy
 from wgmap_cluster.state.peer_spec import PeerSpec
 
 ADDRESS = IPv6Address("fd00::1")
@@ -57,29 +58,30 @@ class GatewayServer:
         driver.done(replace(state_machine.bootstrap(), overlay=OVERLAY))
         self.machine = driver.machine
         self._responder = Registering(driver, now=0.0)
+        self._notices = list[Send]()
         self.enrol(groups.group(GROUP, *pools))
         self.set_peer(GROUP, tags=(GROUP,))
         for member in _SOURCES:
             address = f"10.66.0.{100 + member}"
             self.enrol(groups.member(f"member{member}", member, address))
-            self._responder.require(state_machine.register(member, 1, address))
+            self._require(state_machine.register(member, 1, address))
         self.set_holder(1)
 
     # Changes of the state
 
     def enrol(self, *peers: NewPeer) -> None:
         for start in range(0, len(peers), PEERS_PER_COMMAND):
-            self._responder.require(groups.add(*peers[start : start + PEERS_PER_COMMAND]))
+            self._require(groups.add(*peers[start : start + PEERS_PER_COMMAND]))
 
     def set_peer(self, name: str, **settings: Any) -> None:
         """Change some fields of a peer's ``PeerSpec``."""
-        self._responder.require(state_machine.set_peer(self.machine, name, **settings))
+        self._require(state_machine.set_peer(self.machine, name, **settings))
 
     def revoke(self, name: str) -> None:
-        self._responder.require(Revoke(name, ORIGIN))
+        self._require(Revoke(name, ORIGIN))
 
     def set_holder(self, member: int) -> None:
-        self._responder.require(groups.hold(self.machine.state, f"member{member}"))
+        self._require(groups.hold(self.machine.state, f"member{member}"))
 
     def allow(self, source: str, destination: str, services: str) -> None:
         """Replace the policy's rule for two selectors. Spaces separate the services, if any."""
@@ -93,12 +95,25 @@ class GatewayServer:
             for number, (selectors, services) in enumerate(self._services.items())
             if services
         )
-        self._responder.require(*policy_commands(text))
+        self._require(*policy_commands(text))
 
     def remove_policy(self) -> None:
-        self._responder.require(SetPolicy(DEFAULT_TENANT, b"", "", ORIGIN))
+        self._require(SetPolicy(DEFAULT_TENANT, b"", "", ORIGIN))
+
+    def _require(self, *commands: Command) -> None:
+        self._notices += self._responder.require(*commands)
 
     # Datagrams
+
+    def take_notices(self, now: float) -> list[tuple[int, bytes]]:
+        """Return the notices for gateways that are due, each with its recipient."""
+        self._responder.now = now
+        sends = self._notices
+        self._notices = []
+        if self._responder.service.is_notifying(now):
+            sends += self._responder.tick(0.0)
+        to_gateways = (send for send in sends if send.destination in _MEMBERS)
+        return [(_MEMBERS[send.destination], send.datagram) for send in to_gateways]
 
     def receive(self, now: float, member: int, datagram: bytes) -> list[tuple[int, bytes]]:
         """Handle a group member's datagram; return the datagrams sent and their recipients."""
@@ -115,6 +130,9 @@ class GatewayServer:
 
     def serve(self, now: float, client: ServerClient) -> None:
         """Answer the policy queries of member 1's client until it sends no more."""
+        for member, notice in self.take_notices(now):
+            if member == 1 and self.is_up:
+                client.on_datagram(now, ADDRESS, notice)
         while (datagrams := client.take_datagrams()) and self.is_up:
             for _, datagram in datagrams:
                 self._record_query(datagram)

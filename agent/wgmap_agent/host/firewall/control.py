@@ -48,7 +48,7 @@ def control_chains(
     return (
         interface.chains(admitted, [relayed_data])
         + _answer_chains(name, address, own_ports)
-        + _opener_chain(name)
+        + _opener_chain(name, own_ports)
         + (_relay_chain(config) if config.agent.signed else "")
     )
 
@@ -71,12 +71,12 @@ def _relay_chain(config: AgentConfig) -> str:
     )
 
 
-def _opener_chain(name: str) -> str:
+def _opener_chain(name: str, own_ports: str) -> str:
     """Return the chain that marks the empty datagrams which keep the host's own firewall open.
 
     A tc filter discards them. If a rule dropped them, connection tracking would forget them too.
     """
-    opener = f'oifname "{name}" udp sport {LISP_PORT} udp length 8'
+    opener = f'oifname "{name}" udp sport {own_ports} udp length 8'
     mark = f"{opener} meta mark set {OPENER_MARK:#x}"
     return base_chain(
         "control_openers",

@@ -66,6 +66,12 @@ class Runner:
         self.settings = settings
         self.core.bound = self._member.agent.device_bound
         self.core.set_role(self._world.now, is_holder=settings.is_holder, has_regained=has_regained)
+        self.follow_servers([])
+
+    def follow_servers(self, openers: list[IPv6Address]) -> None:
+        self.core.client.feed.follow_servers(self._world.now)
+        for server in openers:
+            self._member.track(server, GATEWAY_PORT)
         self._flush()
 
     def _schedule(self) -> RetrySchedule:
@@ -117,6 +123,7 @@ class Runner:
         self._filter.apply()
         for server, datagram in self.core.client.take_datagrams():
             payload = Payload(member.control_address, server, datagram, "gateway", GATEWAY_PORT)
+            member.track(server, GATEWAY_PORT)
             member.control.send(payload)
         self._apply(self.core.take_effects())
         self._timer.set(self.core.timers.deadline())

@@ -20,6 +20,7 @@ from support.sim.agents.network import Datagram, Machine, Network
 from support.sim.agents.wireguard import Payload, WireGuardInterface
 from wgmap.addresses import Endpoint, IPAddress, IPNetwork, prefix_to_bytes, relay_address
 from wgmap.identifiers import TenantId
+from wgmap.lisp.messages import LISP_PORT
 from wgmap.net.received import Received
 from wgmap.protocol import nat_probe, parts, search
 from wgmap.protocol.cluster_key import ClusterKey
@@ -130,7 +131,7 @@ class Host(Machine):
         self.message_cost_s = 0.0
         self.server_byte_cost_s = 0.0
         self.firewall_timeout_s: float | None = None
-        self._tracked_at: dict[IPAddress, float] = {}  # the last datagram to each server
+        self._tracked_at: dict[tuple[IPAddress, int], float] = {}  # by server and own port
         self._unread = DataPortQueues(Counter(), secret=b"")
         self.is_tampered_with = False  # The agent has not noticed a change of its interface yet.
         self.kernel = kernel.Kernel()
@@ -224,6 +225,9 @@ class Host(Machine):
         question = Question(dns.name.from_text(name, DOMAIN), kind, may_contact=may_contact)
         self.call(self.agent.names.ask, question, responses.append)
         return responses
+
+    def on_servers(self, _openers: list[IPv6Address], /) -> None:
+        """Handle news of the map servers, and openers. Only a gateway's host has a use for them."""
 
     def on_role(self, role: Role) -> None:
         """Take the agent's first or changed role. Only a ``Member`` acts on it."""
@@ -364,9 +368,9 @@ class Host(Machine):
         """Send a DNS query through the control tunnel."""
         self.control.send(Payload(self.control_address, server, query, "name", DNS_PORT))
 
-    def track(self, server: IPv6Address) -> None:
+    def track(self, server: IPv6Address, port: int = LISP_PORT) -> None:
         """Record an outgoing datagram to a server in the firewall's connection tracking."""
-        self._tracked_at[server] = self.world.now
+        self._tracked_at[server, port] = self.world.now
 
     def send_from_data_port(
         self, destination: Endpoint, message: bytes, source: IPAddress | None = None
@@ -449,8 +453,8 @@ class Host(Machine):
         assert isinstance(payload.content, bytes)
         self.deliver(payload.content)
 
-    def _is_admitted(self, server: IPAddress) -> bool:
-        age_s = self.world.now - self._tracked_at.get(server, -inf)
+    def _is_admitted(self, server: IPAddress, port: int = LISP_PORT) -> bool:
+        age_s = self.world.now - self._tracked_at.get((server, port), -inf)
         return self.firewall_timeout_s is None or age_s < self.firewall_timeout_s
 
     def _on_control_packet(self, payload: Payload) -> None:

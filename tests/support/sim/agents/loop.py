@@ -174,6 +174,8 @@ class Loop:
             host.send_dns(address, datagram)
         for address in replies.openers:
             host.track(address)
+        if replies.openers or replies.has_server_news:
+            host.on_servers(replies.openers)
         host.app.errors += len(replies.errors)
 
     def _apply(self, effects: Effects) -> None:

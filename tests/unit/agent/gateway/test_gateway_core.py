@@ -30,8 +30,8 @@ from wgmap.protocol.trust import CertificateKind, Trust
 from wgmap.wg.interface import PeerConfig, PeerState
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_agent.gateway import client, core
-from wgmap_agent.gateway.client import ChangeSet
 from wgmap_agent.gateway.core import Gateway
+from wgmap_agent.gateway.feed import ChangeSet
 from wgmap_agent.gateway.initiation import InitiationReader
 from wgmap_chaos.crowd import noise
 from wgmap_cluster.state.commands import NewPeer
@@ -197,7 +197,11 @@ class World:
             self.now += TICK_S
             is_scan_due = self.now >= self._scan_at
             self._scan_at += is_scan_due
+            notices = self.server.take_notices(self.now)
+            for server in sorted(set(SERVERS) - self.dead):
+                self._receive(server, notices)
             for member in (self.holder, self.standby):
+                member.core.check_filter(self.now)
                 while member.core.timers.run_next(self.now):
                     pass
                 for server, data in member.core.client.take_datagrams():
@@ -214,7 +218,10 @@ class World:
             return
         if isinstance(message, DeviceQuery):
             self.lookups.append(self.now)
-        for number, datagram in self.server.receive(self.now, sender.number, data):
+        self._receive(server, self.server.receive(self.now, sender.number, data))
+
+    def _receive(self, server: IPv6Address, datagrams: list[tuple[int, bytes]]) -> None:
+        for number, datagram in datagrams:
             recipient = self.holder if number == self.holder.number else self.standby
             recipient.core.client.on_datagram(self.now, server, datagram)
 

@@ -10,7 +10,7 @@ from wgmap.addresses import IPAddress
 from wgmap.protocol.devices import Hinted, SiteEndpoint
 from wgmap_agent.core.schedule import Timers
 from wgmap_agent.gateway import pairs as limits
-from wgmap_agent.gateway.client import POLL_INTERVAL_S, ChangeSet
+from wgmap_agent.gateway.feed import POLL_INTERVAL_S, ChangeSet
 from wgmap_agent.gateway.pairs import NOBODY, OUTSIDE, Owner, Packet, Pair, Pairs
 
 POOL = "10.66.128.0/18"
@@ -68,6 +68,9 @@ class Gateway:
         raise AssertionError(now, hinted)
 
     on_outdated_hint = on_hinted
+
+    def on_hints_wanted(self, now: float) -> None:
+        pass
 
     def on_site(self, now: float, site: SiteEndpoint) -> None:
         raise AssertionError(now, site)
