@@ -37,7 +37,8 @@ tenants = [
     {"name": name, "slot": slot, "problem": "broken" * (name in own["broken"].get(own["has"], ""))}
     for name, slot in pair["slots"].items()
 ]
-status = json.dumps({"has_address": pair["active"] == here.name, "problems": [], "tenants": tenants})
+is_active = pair["active"] == here.name
+status = json.dumps({"has_address": is_active, "problems": [], "tenants": tenants})
 result = pair["machine"] | {"rc": 0, "stdout": status, "changed": True}
 result["packages"]["wgmap-agent"] = own["has"] + "-1"
 
