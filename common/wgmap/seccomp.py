@@ -30,10 +30,7 @@ def install(calls: Iterable[Call], action: int, *, otherwise: int) -> None:
     The filter also holds for the programs that this thread starts. Raises OSError, whose text says
     what is needed.
     """
-    try:
-        library = ctypes.CDLL("libseccomp.so.2")
-    except OSError as error:
-        raise OSError(f"{error}; install libseccomp2") from error
+    library = _load()
     library.seccomp_init.restype = ctypes.c_void_p
     rules = ctypes.c_void_p(library.seccomp_init(otherwise))
     for name, values in calls:
@@ -42,6 +39,22 @@ def install(calls: Iterable[Call], action: int, *, otherwise: int) -> None:
         _check(library.seccomp_rule_add_array(rules, action, number, len(values), tests))
     _check(library.seccomp_load(rules))
     library.seccomp_release(rules)
+
+
+def number_of(name: str) -> int | None:
+    """Return the number of a system call, or None if this architecture or libseccomp lacks it.
+
+    Raises OSError.
+    """
+    number: int = _load().seccomp_syscall_resolve_name(name.encode())
+    return number if number >= 0 else None
+
+
+def _load() -> ctypes.CDLL:
+    try:
+        return ctypes.CDLL("libseccomp.so.2")
+    except OSError as error:
+        raise OSError(f"{error}; install libseccomp2") from error
 
 
 def _check(result: int) -> None:

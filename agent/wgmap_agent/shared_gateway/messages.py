@@ -16,6 +16,8 @@ from msgspec import Struct
 from wgmap_agent.shared_gateway.hosted import Health
 
 HEARTBEAT_S = 10.0  # at most, between two reports
+MIN_REPORT_GAP_S = 0.05
+REPORT_BYTES_PER_S = 256 << 10
 MAX_BYTES_PER_TENANT = 16 << 10  # in a report: twelve notes, if JSON escapes every character
 
 WORKERS = "workers"  # in the machine's directory; it has a directory for each worker, with:
@@ -53,6 +55,11 @@ class Report(Struct, frozen=True):
 
     serial: int  # of the orders that it has read last
     tenants: dict[int, TenantReport | None]
+
+
+def pause_after(report: bytes) -> float:
+    """Return the seconds after a report in which no other is sent, nor read."""
+    return MIN_REPORT_GAP_S + len(report) / REPORT_BYTES_PER_S
 
 
 def worker_directory(directory: Path, name: str) -> Path:

@@ -95,7 +95,8 @@ def kill_members(namespaces: Iterable[Path]) -> None:
         members = [
             int(process.name)
             for process in Path("/proc").glob("[0-9]*")
-            if _is_member(process, wanted)
+            # Our own main thread may be visiting such a namespace.
+            if _is_member(process, wanted) and int(process.name) != os.getpid()
         ]
         if not members:
             return

@@ -1,98 +1,154 @@
-"""``wgmap-agent run-tenant``: enters a tenant's namespaces, and becomes one of its programs.
+"""Confines a worker, and within it the threads and programs of each tenant.
 
-The program is root only in the tenant's user namespace, with the capabilities for its network. On
-the machine it is a user without a name. It can write only the tenant's state, and sees nothing
-of the machine's /run, where the other tenants' directories and the daemons' sockets are.
+Linux keeps namespaces, user IDs and capabilities for each thread. That gives two rings:
+
+``enter`` confines the worker's process. It is root only in its own user namespace, and on the
+machine a range of users without names. It can write only its tenants' state, and sees nothing of
+the machine's /run, where the other workers' directories and the daemons' sockets are. This ring
+holds against code that runs inside the worker.
+
+``Sandbox.enter_agent`` and ``enter_resolver`` confine one thread further, and with it the programs
+that it starts: wireguard-go, nft and dnsmasq. They get a tenant's network, that tenant's directory
+alone, a user of their own, and no capability beyond the network's. This ring holds against those
+programs. It cannot hold against the worker's own code, whose threads share their memory.
 """
 
-import fcntl
+import errno
 import os
+import socket
 import stat
 import sys
-from collections.abc import Sequence
+from collections.abc import Collection
+from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import NoReturn
 
-from wgmap.errors import UnavailableError
+from wgmap import seccomp
+from wgmap_agent.host.store import CONTROL_KEY, TRUST
 from wgmap_agent.paths import IDENTITY
-from wgmap_agent.shared_gateway import syscalls
+from wgmap_agent.shared_gateway import budget, syscalls
+from wgmap_agent.shared_gateway.messages import USERNS
+from wgmap_agent.shared_gateway.placement import Worker
+from wgmap_agent.shared_gateway.syscalls import Capability
 
-HOME = Path("/run/tenant")  # the tenant's directory, as its programs see it
-NETNS_ROOT = Path("/run/netns")
+WORKER_HOME = Path("/run/worker")  # the worker's directory, as its main thread sees it
+HOME = Path("/run/tenant")  # a tenant's directory, as its threads and programs see it
 # The names in that directory:
-NETNS = "netns"  # a symbolic link to the network namespace
+NETNS = "netns"  # the mount that keeps the network namespace
 AGENT_CONFIG = "agent.toml"
 RESOLVER_CONFIG = "dnsmasq.conf"
 RESOLV_CONF = "resolv.conf"
 STATE = "state"  # the only writable place, also for the sockets of wireguard-go
 
-_CAPABILITIES = 10, 12, 13  # CAP_NET_BIND_SERVICE, CAP_NET_ADMIN, CAP_NET_RAW
+NETNS_ROOT = Path("/run/netns")
+_AGENT_CAPABILITIES = Capability.NET_BIND_SERVICE, Capability.NET_ADMIN, Capability.NET_RAW
+_RESOLVER_CAPABILITIES = (Capability.NET_BIND_SERVICE,)
+# A worker has CAP_SYS_ADMIN for setns, unshare and bind mounts. These calls are its other uses
+# in a user namespace; above all, they would expose the kernel's file systems.
+_FORBIDDEN_CALLS = (
+    *("mount", "umount2", "mount_setattr", "open_tree_attr", "pivot_root", "chroot"),
+    *("fsopen", "fsconfig", "fsmount", "fspick", "quotactl", "quotactl_fd", "bpf"),
+)
+_KEPT_VARIABLES = "PATH", "JOURNAL_STREAM", "WGMAP_VERBOSE"
 _TUN = Path("/dev/net/tun")
 _TUN_DEVICE = os.makedev(10, 200)
 
 
-def command(program: str) -> list[str]:
-    """Return the command line of a tenant's program: its agent, or its resolver (dnsmasq)."""
-    if program == "agent":
-        return [str(Path(sys.argv[0]).absolute()), "run", "--config", str(HOME / AGENT_CONFIG)]
-    # Empty names keep dnsmasq from changing its user and group: the namespace has no others.
-    options = "--keep-in-foreground", "--log-facility=-", "--pid-file", "--user=", "--group="
-    return ["dnsmasq", *options, f"--conf-file={HOME / RESOLVER_CONFIG}"]
+class Sandbox:
+    """The sandbox of this process, from ``enter``. Its methods raise OSError.
 
-
-def run(directory: Path, argv: Sequence[str], *, is_agent: bool = False) -> NoReturn:
-    """Replace this process by a program in the sandbox of a tenant. Raises UnavailableError."""
-    try:
-        network = os.open(directory / NETNS, os.O_RDONLY)
-        syscalls.setns(network, syscalls.CLONE_NEWNET)
-        # The machine's user namespace owns the mounts, so the tenant cannot undo them.
-        syscalls.unshare(syscalls.CLONE_NEWNS | syscalls.CLONE_NEWIPC)
-        _mount_files(directory)
-        _become_tenant(fcntl.ioctl(network, syscalls.NS_GET_USERNS))
-        if is_agent:
-            _link_identity()
-        os.execvpe(argv[0], list(argv), {"PATH": os.environ["PATH"]})  # noqa: S606
-    except OSError as error:
-        raise UnavailableError(f"cannot run the tenant in {directory}: {error}") from error
-
-
-def _link_identity() -> None:
-    """Point the identity file in a tenant's state directory at the supervisor's copy, by symlink.
-
-    That copy has the current map servers. A running agent replaces the symlink when it saves a
-    change. This runs as the tenant's user, because root opens no path in that directory.
+    They confine the calling thread for good, so call them in a new one.
     """
-    link = HOME / STATE / IDENTITY
-    link.unlink(missing_ok=True)
-    link.symlink_to(Path("..", IDENTITY))
+
+    def __init__(self, worker: Worker, bare_mounts: int) -> None:
+        self._worker = worker
+        self._bare_mounts = bare_mounts  # a mount namespace without the worker's directory
+
+    def enter_agent(self, slot: int) -> None:
+        """Give the calling thread the surroundings and rights of a tenant's agent."""
+        self._enter_slot(slot)
+        _become(self._worker.agent_id(slot), _AGENT_CAPABILITIES)
+        _link_files()
+
+    def enter_resolver(self, slot: int) -> None:
+        """Give the calling thread those of a tenant's dnsmasq, whose user can read no key."""
+        self._enter_slot(slot)
+        _become(self._worker.resolver_id(slot), _RESOLVER_CAPABILITIES)
+
+    def _enter_slot(self, slot: int) -> None:
+        directory = WORKER_HOME / str(slot)
+        with (directory / NETNS).open("rb") as network:
+            syscalls.setns(network.fileno(), syscalls.CLONE_NEWNET)
+        with ExitStack() as stack:
+            mounts = {HOME: syscalls.clone_mount(directory)}
+            stack.callback(os.close, mounts[HOME])
+            resolv_conf = Path("/etc/resolv.conf").resolve()
+            if resolv_conf.exists():
+                mounts[resolv_conf] = syscalls.clone_mount(directory / RESOLV_CONF)
+                stack.callback(os.close, mounts[resolv_conf])
+            syscalls.unshare(syscalls.CLONE_FS)
+            syscalls.setns(self._bare_mounts, syscalls.CLONE_NEWNS)
+            syscalls.unshare(syscalls.CLONE_NEWNS | syscalls.CLONE_NEWIPC)
+            for target, mount in mounts.items():
+                syscalls.attach(mount, target)
+
+
+def enter(directory: Path, worker: Worker) -> Sandbox:
+    """Confine this process, which is root and has one thread, to the worker with this directory.
+
+    The directory is then at WORKER_HOME. Raises OSError.
+    """
+    with (directory / USERNS).open("rb") as user_namespace:
+        # The machine's user namespace makes these mounts, so the worker cannot undo them.
+        syscalls.unshare(syscalls.CLONE_NEWNS)
+        _mount_files(directory)
+        os.setgroups([])
+        bare_mounts = _make_bare_mounts(user_namespace.fileno())
+        syscalls.setns(user_namespace.fileno(), syscalls.CLONE_NEWUSER)
+    os.setresgid(0, 0, 0)
+    os.setresuid(0, 0, 0)
+    syscalls.unshare(syscalls.CLONE_NEWNET | syscalls.CLONE_NEWNS | syscalls.CLONE_NEWIPC)
+    _limit_user_namespace()
+    _drop_privileges()
+    for name in os.environ.keys() - _KEPT_VARIABLES:
+        del os.environ[name]
+    return Sandbox(worker, bare_mounts)
+
+
+# The worker's ring
 
 
 def _mount_files(directory: Path) -> None:
     syscalls.stop_propagation()
     os.umask(0o022)
-    os.chdir(directory)  # The next mount hides its path.
-    syscalls.mount_tmpfs(HOME.parent, "mode=755")
-    HOME.mkdir()
-    syscalls.bind(Path(), HOME)
-    os.chdir("/")
-    Path("/run/wireguard").symlink_to(HOME / STATE)
-
     resolv_conf = Path("/etc/resolv.conf").resolve()
+    # A copy of the other workers' mounts would cost memory for each pair of tenants. The worker's
+    # own directory stays attached all the time, or it would miss the mounts of a new slot.
+    parking = Path("/sys")
+    syscalls.mount_tmpfs(parking, "mode=755")  # It has the other tenants' links and units.
+    syscalls.bind(directory, parking)
+    os.chdir("/")
+    for path in (directory.parent, NETNS_ROOT, HOME.parent):
+        syscalls.unmount(path)
+    syscalls.mount_tmpfs(HOME.parent, "mode=755")
+    WORKER_HOME.mkdir()
+    syscalls.bind(parking, WORKER_HOME)
+    syscalls.unmount(parking)
+
+    HOME.mkdir()
+    Path("/run/wireguard").symlink_to(HOME / STATE)
     if resolv_conf.is_relative_to(HOME.parent):
         resolv_conf.parent.mkdir(parents=True, exist_ok=True)
         resolv_conf.touch()
-    if resolv_conf.exists():
-        syscalls.bind(HOME / RESOLV_CONF, resolv_conf)
 
     syscalls.mount_tmpfs(_TUN.parent, "mode=755")  # Some machines let only root open theirs.
     os.mknod(_TUN, stat.S_IFCHR, _TUN_DEVICE)
     _TUN.chmod(0o666)
 
-    syscalls.mount_tmpfs(Path("/sys"), "mode=755")  # It has the other tenants' links and units.
     _expose_program_path()
     syscalls.set_read_only(Path("/"), True)
-    syscalls.set_read_only(Path("/proc"), False)  # for the sysctls of the tenant's network
-    syscalls.set_read_only(HOME / STATE, False)
+    syscalls.set_read_only(Path("/proc"), False)  # for the sysctls of the tenants' networks
+    syscalls.set_read_only(WORKER_HOME, False)
+    syscalls.set_read_only(WORKER_HOME, True, is_recursive=False)
 
 
 def _expose_program_path() -> None:
@@ -111,15 +167,77 @@ def _expose_program_path() -> None:
             syscalls.bind(Path(f"/proc/self/fd/{descriptor}"), path)
 
 
-def _become_tenant(user_namespace: int) -> None:
-    os.setgroups([])
-    syscalls.setns(user_namespace, syscalls.CLONE_NEWUSER)
-    os.setresgid(0, 0, 0)
-    os.setresuid(0, 0, 0)
+def _make_bare_mounts(user_namespace: int) -> int:
+    """Return a mount namespace of the worker's user namespace, like ours but without WORKER_HOME.
+
+    Each tenant's is a copy of it. Only the machine's root can remove that mount, and nobody can
+    return from a user namespace, so a child process does it.
+    """
+    ours, theirs = socket.socketpair()
+    child = os.fork()
+    if child == 0:
+        try:
+            syscalls.unshare(syscalls.CLONE_NEWNS)
+            syscalls.unmount(WORKER_HOME)
+            syscalls.setns(user_namespace, syscalls.CLONE_NEWUSER)
+            syscalls.unshare(syscalls.CLONE_NEWNS)
+            socket.send_fds(theirs, [b"made"], [os.open("/proc/self/ns/mnt", os.O_RDONLY)])
+        except OSError as error:
+            theirs.send(str(error).encode())
+        finally:
+            os._exit(0)
+    theirs.close()
+    with ours:
+        answer, descriptors, _, _ = socket.recv_fds(ours, 1024, 1)
+    os.waitpid(child, 0)
+    if not descriptors:
+        raise OSError(f"no mount namespace: {answer.decode()}")
+    os.set_inheritable(descriptors[0], False)
+    return descriptors[0]
+
+
+def _limit_user_namespace() -> None:
+    """Set the limits that the kernel applies to each user of our user namespace."""
+    limits = Path("/proc/sys/user")
     # In a nested user namespace, a process would have all capabilities again.
-    Path("/proc/sys/user/max_user_namespaces").write_text("0")
+    for kind in ("user", "pid", "uts", "cgroup", "time"):
+        with suppress(FileNotFoundError):
+            (limits / f"max_{kind}_namespaces").write_text("0")
+    # The machine has one limit for the sum of all our users, which no single one must reach.
+    (limits / "max_inotify_instances").write_text(str(budget.INOTIFY_INSTANCES_PER_USER))
+    (limits / "max_inotify_watches").write_text(str(budget.INOTIFY_WATCHES_PER_USER))
+
+
+def _drop_privileges() -> None:
     last = int(Path("/proc/sys/kernel/cap_last_cap").read_text())
     for capability in range(last + 1):
-        if capability not in _CAPABILITIES:
+        if capability not in _AGENT_CAPABILITIES:  # No program can get it, not even one of root.
             syscalls.prctl(syscalls.PR_CAPBSET_DROP, capability)
+    syscalls.set_capabilities(list(Capability), passed_on=())
     syscalls.prctl(syscalls.PR_SET_NO_NEW_PRIVS, 1)
+    syscalls.prctl(syscalls.PR_SET_DUMPABLE, 0)  # A wireguard-go has the user of one thread.
+    calls = [(name, {}) for name in _FORBIDDEN_CALLS if seccomp.number_of(name)]
+    seccomp.install(calls, seccomp.fail_with(errno.EPERM), otherwise=seccomp.ALLOW)
+
+
+# A tenant's ring
+
+
+def _become(user: int, capabilities: Collection[Capability]) -> None:
+    syscalls.set_thread_user(user)
+    syscalls.set_capabilities(capabilities, passed_on=capabilities)
+    syscalls.prctl(syscalls.PR_SET_DUMPABLE, 0)  # A change of the user has reset it.
+
+
+def _link_files() -> None:
+    """Point some files in a tenant's state directory at the supervisor's copies, by symlinks.
+
+    An agent replaces a symlink when it saves a change. That lasts, except for its identity, since
+    the supervisor's copy has the current map servers. This runs as the tenant's user, because root
+    opens no path in that directory.
+    """
+    (HOME / STATE / IDENTITY).unlink(missing_ok=True)
+    for name in (IDENTITY, CONTROL_KEY, TRUST):
+        if (HOME / name).exists():
+            with suppress(FileExistsError):
+                (HOME / STATE / name).symlink_to(Path("..", name))

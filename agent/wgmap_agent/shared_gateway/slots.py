@@ -197,22 +197,23 @@ class Slots:
             for worker in emptied:
                 _delete_directory(self._worker_directory(worker), USERNS, RESOLVERS)
             if not self.workers():
-                _unmount(self._config.directory / WORKERS)
+                syscalls.unmount(self._config.directory / WORKERS)
+                _delete_directory(self._config.directory / WORKERS)
             for slot in slots:
                 self.directory(slot).unlink(missing_ok=True)
 
     def _delete_files(self, slot: int) -> None:
         name = self._netns(slot)
-        if not name.is_symlink():  # Release 0.3 has mounted the namespace here.
-            _unmount(name)
+        syscalls.unmount(name)  # Release 0.3 has mounted the namespace here.
         name.unlink(missing_ok=True)
-        mounts = (STATE, NETNS) if self.worker(slot) else (STATE,)
-        _delete_directory(self.directory(slot).resolve(), *mounts)
+        _delete_directory(self.directory(slot).resolve(), STATE, NETNS)
 
     def _netns(self, slot: int) -> Path:
         return NETNS_ROOT / f"{self._config.netns_prefix}{slot}"
 
     def _has_interface(self, slot: int) -> bool:
+        if not os.path.ismount(self._netns(slot).resolve()):
+            return False
         with _entered(self._netns(slot)):
             return exists(TENANT_INTERFACE)
 
@@ -242,7 +243,7 @@ class Slots:
             (directory / RESOLVERS).mkdir(exist_ok=True)
             options = f"size=1m,nr_inodes=256,mode=700,uid={ids[0]},gid={ids[0]}"
             syscalls.mount_tmpfs(directory / RESOLVERS, options)
-        if not (directory / USERNS).is_mount():
+        if not os.path.ismount(directory / USERNS):
             _make_user_namespace(directory / USERNS, ids)
         needed = budget.INOTIFY_INSTANCES_PER_USER * len(ids)
         if int(_INOTIFY_LIMIT.read_text()) < needed:
@@ -299,13 +300,8 @@ def _delete_directory(path: Path, *mounts: str) -> None:
     """Delete a directory, if it exists, after unmounting some of its entries."""
     if path.exists():
         for name in mounts:
-            _unmount(path / name)
+            syscalls.unmount(path / name)
         shutil.rmtree(path)
-
-
-def _unmount(path: Path) -> None:
-    if path.is_mount():
-        syscalls.unmount(path)
 
 
 @contextmanager

@@ -33,9 +33,6 @@ MAX_SILENCE_S = 60.0  # A worker that sends no report for this long is restarted
 STOP_S = 20.0  # for a worker to stop a tenant
 RETRY_S = 0.25  # between two attempts to connect
 LAUNCH_GAP_S = 2.0  # between two attempts to start a worker
-# After a report, the next is read only after REPORT_GAP_S and the time that its size takes.
-REPORT_GAP_S = 0.05
-REPORT_BYTES_PER_S = 256 << 10
 NO_ANSWER = Health("its worker does not answer", ())
 
 OnHealth = Callable[[int, Health], None]
@@ -276,7 +273,7 @@ class _Client:
             self._on_report(msgspec.json.decode(line, type=Report))
             silence.reschedule(asyncio.get_running_loop().time() + MAX_SILENCE_S)
             self._save()
-            await asyncio.sleep(REPORT_GAP_S + len(line) / REPORT_BYTES_PER_S)
+            await asyncio.sleep(messages.pause_after(line))
 
     def _on_report(self, report: Report) -> None:
         slots = [slot for slot in report.tenants if slot in self._worker.slots]
