@@ -17,7 +17,7 @@ from support.sim.agents.network import ALWAYS, Fault
 from wgmap.identifiers import DEFAULT_TENANT
 from wgmap.protocol import extension, holding
 from wgmap.protocol.holding import SILENCE_S
-from wgmap_agent.core.control.holding import MAX_RETRY_S, QUIET_RECENT_S, REFRESH_S, SPLIT_CHECK_S
+from wgmap_agent.core.control.holding import MAX_RETRY_S, QUIET_RECENT_S, REFRESH_S, CHECK_S
 from wgmap_agent.core.hosting import Hosting
 from wgmap_agent.core.settings import Settings
 from wgmap_cluster.state.commands import Command, Done, Hold, SetSuspended, SuspendTenant, decode
@@ -29,7 +29,7 @@ HEARTBEAT = "ctl.data.heartbeat"
 STANDING = "ctl.data.standing"
 SPLIT = "have the address of group"
 UNSERVED = "no member serves"
-SPLIT_HEALS_S = SPLIT_CHECK_S + SILENCE_S + 3  # with a round of heartbeats, and one repetition
+SPLIT_HEALS_S = CHECK_S + SILENCE_S + 3  # with a round of heartbeats, and one repetition
 
 
 class OldStatus(Struct, array_like=True, tag=2):
@@ -145,7 +145,9 @@ def test_a_failover_takes_one_claim_and_calls_the_device(is_dead: bool) -> None:
     lab.move_address(lab.first, lab.second)
     assert lab.time_outage(lab.host, phone, 2) < 0.5, lab.trace()
     assert (lab.holder, lab.writes) == ("a2", 1)
-    assert len(lab.heartbeats(lab.second)) <= (1 if is_dead else 1 + len(lab.servers))
+    assert len(lab.heartbeats(lab.second)) == 1
+    assert len(lab.heartbeats(lab.first)) == (0 if is_dead else 1)  # A server has asked for it.
+    assert not lab.problems(lab.second)
     lab.assert_settles(lab.second)
 
 
@@ -202,7 +204,7 @@ def test_a_failover_survives_the_loss_of_any_message(fault: Fault) -> None:
 def test_a_split_brain_is_reported_does_not_flap_and_heals(keeper: str, dies: bool) -> None:
     lab = Pair()
     lab.second.set_group_address(has_address=True)
-    lab.run(SPLIT_CHECK_S + 2)
+    lab.run(CHECK_S + 2)
     lab.captured.clear()
     lab.assert_always(lambda: all(SPLIT in lab.problems(each) for each in lab.members), 40)
     assert (lab.holder, lab.writes) == ("a2", 1)
@@ -212,7 +214,7 @@ def test_a_split_brain_is_reported_does_not_flap_and_heals(keeper: str, dies: bo
     lab.wait_for(winner, SPLIT_HEALS_S if dies else 0.3)
     lab.assert_settles(winner)
     assert lab.writes == (2 if keeper == "a1" else 1)
-    assert lab.first.agent.attachment.regains == (keeper == "a1")
+    assert winner.agent.attachment.regains == (keeper == "a1")
 
 
 @pytest.mark.slow
@@ -260,7 +262,7 @@ def test_a_holder_that_the_servers_have_replaced_by_the_standby_returns(
     lab.servers[0].is_cut_off = False
     if has_restarted:
         lab.servers[0].restart()
-    lab.wait_for(lab.first, 4)
+    lab.wait_for(lab.first, CHECK_S + 1 if is_push_lost else 4)
     lab.assert_settles(lab.first)
 
 
@@ -309,7 +311,7 @@ def test_a_responders_restart_moves_nothing_and_the_next_split_brain_is_noticed(
     lab.wait_until(lambda: SPLIT in lab.problems(lab.first), 1)
 
 
-def test_a_claim_reaches_a_server_that_has_lost_its_sessions_within_seconds() -> None:
+def test_a_claim_reaches_a_server_that_has_lost_its_sessions_after_wireguards_timeout() -> None:
     lab = Pair(servers=1)
     (server,) = lab.servers
     server.wireguard.remove_all_peers()
@@ -317,7 +319,7 @@ def test_a_claim_reaches_a_server_that_has_lost_its_sessions_within_seconds() ->
         server.admit(host)
     lab.first.power_off()
     lab.second.set_group_address(has_address=True)
-    lab.wait_for(lab.second, 10)
+    lab.wait_for(lab.second, HOSTED.lost_s + 1.2 * MAX_RETRY_S)
 
 
 def test_unanswered_claims_back_off_and_succeed_soon_after_the_outage() -> None:

@@ -22,10 +22,11 @@ servers allow that, the last answer decides when it sends its next heartbeats:
 has address  the servers' holder             next heartbeats
 ===========  ==============================  ==================================================
 yes          this member                     after REFRESH_S, in case a notification was lost
-no           another member                  none
-yes          another, which is alive         after SPLIT_CHECK_S: this is a split brain
+yes          another, which is alive         after CHECK_S: this is a split brain
 yes          another, which is not heard     each second, until the prefixes are free
-otherwise, and while nobody answers          with backoff
+yes          none, or no answer              with backoff, and likewise a new address's claim
+no           another, which is ready         none
+no           any other case, or no answer    after CHECK_S
 ===========  ==============================  ==================================================
 
 It also answers a server that asks for a heartbeat, which happens while the other member sends some.
@@ -55,10 +56,9 @@ JITTER_S = 0.1 * HEARTBEAT_S  # the usual lateness of an answer, at most
 # The intervals of a quiet member. Each is shortened at random by up to half, so that the tenants of
 # a machine do not send in waves.
 REFRESH_S = 80.0
-SPLIT_CHECK_S = 10.0  # Its half exceeds RECENT_S, so the servers time the holder's silence anew.
+CHECK_S = 10.0  # Its half exceeds RECENT_S, so the servers time the holder's silence anew.
 MAX_RETRY_S = 5.0
-QUIET_RECENT_S = 1.5 * SPLIT_CHECK_S  # in place of RECENT_S: by then the next check is answered
-PING_AFTER_RETRIES = 2  # in a row; then the control tunnels may have lost their sessions
+QUIET_RECENT_S = 1.5 * CHECK_S  # in place of RECENT_S: by then the next check is answered
 SPLIT_FIX = "let VRRP or whatever moves the address pass between the members; check its log"
 NO_ADDRESS_FIX = "give a working member the address: run keepalived, tracking `wgmap-agent ready`"
 NO_HOLDER_FIX = "see `wgmap group show`: the group may be suspended, or no member be ready"
@@ -114,7 +114,13 @@ class Holding:
         self._context.problems.remove(SPLIT_FIX)
         self._set_holder(is_holder=has_address)
         self._claim(now)
-        self._beat(now)
+        last = self._last_answer()
+        has_rival = last is not None and last.is_yours and last.other_ready
+        if self._is_quiet and not (has_address or has_rival):
+            # The successor's claim will settle this, and must not queue behind our resignation.
+            self._back_off(now)
+        else:
+            self._beat(now)
 
     def check_soon(self, now: float) -> None:
         """Have a quiet member ask for the holder, because the servers' state may have changed."""
@@ -163,7 +169,7 @@ class Holding:
         group = self._group
         newest = self._newest(now)
         if newest is None and self.is_heard(now):  # The servers would have told of a change.
-            newest = max(self._answers.values(), key=attrgetter("received_at")).standing
+            newest = self._last_answer()
         return GroupStatus(
             name=group.name,
             address=None if group.address is None else str(group.address),
@@ -200,6 +206,10 @@ class Holding:
 
     def _newest(self, now: float) -> HolderStatus | None:
         return max(self._recent(now).values(), key=attrgetter("index"), default=None)
+
+    def _last_answer(self) -> HolderStatus | None:
+        last = max(self._answers.values(), key=attrgetter("received_at"), default=None)
+        return last.standing if last else None
 
     def _follow_holder(self, newest: HolderStatus) -> None:
         """Record whether the servers have given this member the prefixes, or have taken them."""
@@ -239,13 +249,15 @@ class Holding:
             self._send(server, Heartbeat(self._is_ready))
 
     def _back_off(self, now: float) -> None:
-        """Set a quiet member's timer for a repetition, which an answer may cancel."""
-        wait_s = backoff(HEARTBEAT_S, MAX_RETRY_S, self._retries, self._context.rng)
+        """Set a quiet member's timer for a repetition, which an answer may cancel.
+
+        No control tunnel is reset for an unanswered claim, because a machine's thousands of
+        handshakes would take minutes. WireGuard replaces a session that is really lost after 15 s.
+        """
+        wait_s = CHECK_S
+        if self._is_ready:
+            wait_s = backoff(HEARTBEAT_S, MAX_RETRY_S, self._retries, self._context.rng)
         self._context.timers.call_at(now + max(HEARTBEAT_S, self._jittered(wait_s)), self._beat)
-        if self._retries == PING_AFTER_RETRIES and not self._recent(now):
-            # A server that has rebooted is deaf until a handshake, and an idle agent notices that
-            # only after minutes. ``Servers`` resets the tunnel of one that leaves a ping open.
-            self._servers.ping_all(now)
         self._retries += 1
 
     def _plan_beat(self, now: float, newest: HolderStatus) -> None:
@@ -255,7 +267,7 @@ class Holding:
             self._retries = 0
             self._context.timers.call_at(now + wait_s, self._beat)
         elif not self._retries:
-            self._beat_by(now + HEARTBEAT_S)
+            self._back_off(now)
 
     def _rest_s(self, now: float, newest: HolderStatus) -> float | None:
         """Return the seconds until a quiet member's next heartbeats, or None if it must retry."""
@@ -267,7 +279,7 @@ class Holding:
         if self._is_address_new or not newest.holder:
             return None
         if any(each.other_ready == newest.holder for each in self._recent(now, ALIVE_S).values()):
-            return self._jittered(SPLIT_CHECK_S)
+            return self._jittered(CHECK_S)
         return max(0.0, self._beat_at + HEARTBEAT_S - now)
 
     def _jittered(self, interval_s: float) -> float:
