@@ -18,7 +18,7 @@ from wgmap.protocol.shared_gateways import SeatReport, TenantBytes, TenantList
 from wgmap.protocol.usage_schedule import INTERVAL_S, MAX_BACKLOG_BYTES, SAMPLE_S
 from wgmap_agent.shared_gateway.usage import MAX_ENDED_EPOCHS, GatewayUsage
 from wgmap_cluster.admin.api.usage import seat_usage_commands
-from wgmap_cluster.admin.tenant_lists import TenantLists
+from wgmap_cluster.admin.tenant_lists import EncodedList
 from wgmap_cluster.replica.relay_usage import RelayUsage
 from wgmap_cluster.state import commands, usage
 from wgmap_cluster.state.rows import Gateway, Tenant
@@ -74,7 +74,9 @@ class Seat(Machine):
         self.driver.done(commands.AddGateway(gateway, ORIGIN))
         keys = key(30), key(31), key(32), (key(33), key(34))
         self.driver.done(commands.PlaceTenant(ACME, "edge", *keys, ORIGIN, wall_s=START_S))
-        self.list_json = msgspec.json.encode(TenantLists().build(self.state, gateway))
+        encoded = EncodedList(self.driver.machine, gateway.name)
+        assert encoded.update(gateway)
+        self.list_json = encoded.encode_low_slots()
         self.listed = msgspec.json.decode(self.list_json, type=TenantList)
         self.id = self.listed.tenants[0].id
         self.counted = TenantBytes("0")

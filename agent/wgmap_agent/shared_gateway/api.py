@@ -7,6 +7,8 @@ import msgspec
 from wgmap.cli.api_client import Client, url_targets
 from wgmap.errors import ConfigError, UnavailableError
 from wgmap.protocol.shared_gateways import (
+    MACHINE_VERSION,
+    VERSION_HEADER,
     SeatReport,
     TenantList,
     seat_path,
@@ -29,8 +31,13 @@ class Api:
         self._config = config
         self._key = key
         targets = url_targets(config.servers, config.ca_file)
-        self._client = Client(targets, token=lambda: read_text(config.token_file))
+        self._client = Client(
+            targets,
+            token=lambda: read_text(config.token_file),
+            headers={VERSION_HEADER: str(MACHINE_VERSION)},
+        )
         self._etag = ""
+        self._cursor = ""  # of the list that was returned last
 
     def new_list(self) -> TenantList | None:
         """Return the list of tenants or its changes, for ``ListCopy.apply``; None without news.
@@ -51,7 +58,11 @@ class Api:
                 f"this is not the key of {listed.name}: its public key is {self._key}, not"
                 f" {listed.key}. Give the key with which the gateway was added"
             )
-        self._etag = etag
+        if listed.since and listed.since != self._cursor:
+            self._etag = ""
+            raise UnavailableError("the server has sent the changes of another list of tenants")
+        self._cursor = listed.cursor
+        self._etag = f'"{listed.cursor}"' if listed.cursor else etag  # A proxy may drop the header.
         return listed
 
     def report(self, report: SeatReport) -> None:

@@ -1,4 +1,4 @@
-"""The limits on a cluster's tenants and API tokens.
+"""The limits on a cluster's tenants and API tokens, and on the tenants of a shared gateway.
 
 Release 0.3 has lower limits, and is not made for more. So the command that first exceeds one of
 them also sets ``Cluster.is_extended``, a field of format version 2. That command is refused while
@@ -8,8 +8,9 @@ cannot join, and stops with an error if it returns. The field is never reset.
 
 from msgspec.structs import replace
 
+from wgmap.protocol.shared_gateways import LOW_SLOTS
 from wgmap_cluster.state.commands import Reason, RefusedError, version_of
-from wgmap_cluster.state.rows import Cluster
+from wgmap_cluster.state.rows import Cluster, Gateway
 from wgmap_cluster.state.state import State
 
 MAX_TENANTS = 200_000  # without the default tenant
@@ -21,6 +22,7 @@ VERSION_1_TENANTS = 4096
 VERSION_1_TOKENS = 16_384
 UPGRADE_ADVICE = (
     f"for more than {VERSION_1_TENANTS:,} tenants or {VERSION_1_TOKENS:,} tokens,"
+    f" or more than {LOW_SLOTS:,} tenants on a shared gateway,"
     " every server must be running, with release 0.4 or later"
 )
 
@@ -54,6 +56,11 @@ def admit(state: State, cluster: Cluster, *, tenants: int = 0, tokens: int = 0) 
     if all_tenants > VERSION_1_TENANTS or all_tokens > VERSION_1_TOKENS:
         return replace(cluster, is_extended=True)
     return cluster
+
+
+def admit_gateway(cluster: Cluster, gateway: Gateway) -> Cluster:
+    """Return the cluster's row for a command that sets a shared gateway's maximum of tenants."""
+    return replace(cluster, is_extended=True) if gateway.max_tenants > LOW_SLOTS else cluster
 
 
 def _is_on_etcd(state: State) -> bool:

@@ -3,7 +3,11 @@
 from collections import defaultdict
 
 from wgmap.identifiers import TenantId
-from wgmap_cluster.state.rows import Tenant, Token
+from wgmap.protocol.shared_gateways import LOW_SLOTS, SLOTS
+from wgmap_cluster.state.rows import Gateway, Tenant, Token
+
+_LOW_BITS = (1 << LOW_SLOTS) - 1
+_ALL_BITS = (1 << SLOTS) - 1
 
 
 class GatewayIndex:
@@ -16,6 +20,27 @@ class GatewayIndex:
             set
         )  # tenants, which need not be placed yet
         self.tokens = defaultdict[str, set[str]](set)
+        self.by_id: dict[tuple[str, str], TenantId] = {}  # by gateway and ``Placement.id``
+        self._taken = defaultdict[str, int](int)  # a bitmap of the keys of ``slots``
+
+    def has_free_low_slot(self, gateway: str) -> bool:
+        """Return whether a gateway has a free slot that a machine of release 0.3 can serve."""
+        return self._taken.get(gateway, 0) & _LOW_BITS != _LOW_BITS
+
+    def has_high_slot(self, gateway: str) -> bool:
+        """Return whether a gateway has a tenant that a machine of release 0.3 cannot serve."""
+        return self._taken.get(gateway, 0) > _LOW_BITS
+
+    def next_slot(self, gateway: Gateway) -> int:
+        """Return a gateway's next free slot, which must exist. It is low, unless none of those is.
+
+        The choice is round robin, so that UDP ports are reused late.
+        """
+        free = ~self._taken.get(gateway.name, 0) & _ALL_BITS
+        preferred = free & _LOW_BITS or free
+        later = preferred & (-1 << (gateway.last_slot + 1))
+        candidates = later or preferred
+        return (candidates & -candidates).bit_length() - 1  # the lowest bit that is set
 
     def replace(self, old: Tenant | Token | None, new: Tenant | Token | None) -> None:
         """Update the index for a row that replaces another. Either may be None."""
@@ -23,11 +48,15 @@ class GatewayIndex:
             self.chosen_by[old.gateway].discard(old.number)
             if old.placement:
                 self.slots[old.placement.gateway].pop(old.placement.slot, None)
+                self.by_id.pop((old.placement.gateway, old.placement.id), None)
+                self._taken[old.placement.gateway] &= ~(1 << old.placement.slot)
         elif old is not None and old.gateway:
             self.tokens[old.gateway].discard(old.name)
         if isinstance(new, Tenant):
             self.chosen_by[new.gateway].add(new.number)
             if new.placement:
                 self.slots[new.placement.gateway][new.placement.slot] = new.number
+                self.by_id[new.placement.gateway, new.placement.id] = new.number
+                self._taken[new.placement.gateway] |= 1 << new.placement.slot
         elif new is not None and new.gateway:
             self.tokens[new.gateway].add(new.name)

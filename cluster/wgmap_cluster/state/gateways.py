@@ -13,14 +13,13 @@ from msgspec.structs import replace
 from wgmap.identifiers import PeerNumber
 from wgmap.protocol.shared_gateways import (
     LINK_NETWORK,
-    LOW_SLOTS,
     REPORT_INTERVAL_S,
     SEATS,
     SIGNED_GROUP,
     SILENCE_S,
     ports_of,
 )
-from wgmap_cluster.state import commands, groups, life_cycle, peers, placements
+from wgmap_cluster.state import capacity, commands, groups, life_cycle, peers, placements
 from wgmap_cluster.state.audit import record
 from wgmap_cluster.state.commands import Applied, NewPeer, Reason, RefusedError
 from wgmap_cluster.state.peer_spec import GroupSpec, PeerSpec
@@ -28,7 +27,6 @@ from wgmap_cluster.state.prefixes import covers, host, problem, text
 from wgmap_cluster.state.rows import (
     ANY_GATEWAY,
     NO_GATEWAY,
-    Gateway,
     Peer,
     Placement,
     Row,
@@ -60,7 +58,9 @@ def add_gateway(state: State, command: commands.AddGateway) -> Applied:
         raise RefusedError(Reason.LIMIT, f"more than {MAX_GATEWAYS} gateways")
     _check_address(state, new.address)
     detail = f"address {text(host(new.address))}, most tenants {new.max_tenants}"
-    return Applied((new, *record(state, command.origin, ("add gateway", new.name, detail))))
+    entry = "add gateway", new.name, detail
+    cluster = capacity.admit_gateway(state.cluster, new)
+    return Applied((new, *record(state, command.origin, entry, cluster=cluster)))
 
 
 def _check_address(state: State, address: bytes) -> None:
@@ -80,7 +80,8 @@ def set_gateway(state: State, command: commands.SetGateway) -> Applied:
     if new == old:
         return Applied(subjects=0)
     entry = "set gateway", new.name, f"most tenants {new.max_tenants}"
-    return Applied((new, *record(state, command.origin, entry)))
+    cluster = capacity.admit_gateway(state.cluster, new)
+    return Applied((new, *record(state, command.origin, entry, cluster=cluster)))
 
 
 def delete_gateway(state: State, command: commands.DeleteGateway) -> Applied:
@@ -129,7 +130,7 @@ def place_tenant(state: State, command: commands.PlaceTenant) -> Applied:
         raise RefusedError(Reason.CHANGED, f"the gateway of tenant {tenant.name}; try again")
     placements.check_capacity(state, gateway)
     placements.check_overlay(state, tenant)
-    slot = _next_slot(state, gateway)
+    slot = state.gateway_index.next_slot(gateway)
     added = _managed_peers(state, command, tenant, slot)
     group, *members = (peer.number for peer in added)
     placement = Placement(
@@ -160,13 +161,6 @@ def _check_same_signer(
         detail = f"{tenant.name} is on gateway {placement.gateway} with other keys"
         advice = f"delete its devices, and run wgmap tenant set {tenant.name} --gateway none"
         raise RefusedError(Reason.IN_USE, f"{detail}; {advice}, and then --gateway {ANY_GATEWAY}")
-
-
-def _next_slot(state: State, gateway: Gateway) -> int:
-    """Return a shared gateway's next free slot, round robin, so that UDP ports are reused late."""
-    taken = state.slots_of(gateway.name)
-    slots = ((gateway.last_slot + step) % LOW_SLOTS for step in range(1, LOW_SLOTS + 1))
-    return next(slot for slot in slots if slot not in taken)
 
 
 def _managed_peers(

@@ -147,15 +147,18 @@ class Client:
         targets: Path | Sequence[Target],
         progress: Progress | None = None,
         token: str | Callable[[], str] = "",
+        headers: Headers | None = None,
     ) -> None:
         """Create a client for API servers, or for an admin socket's path, which needs no token.
 
         The token of a sign-in is given as a function, because it may expire during a long command.
+        ``headers`` are sent with every request.
         """
         self.targets: list[Target] = (
             [SocketTarget(targets)] if isinstance(targets, Path) else list(targets)
         )
         self._token = token
+        self._headers = headers or {}
         self.progress = progress or Progress("wgmap")
         self.progress.say(f"waiting for the server at {self.targets[0]}")
 
@@ -239,7 +242,7 @@ class Client:
     def _request(
         self, method: str, path: str, body: Body, timeout_s: float, headers: Headers | None = None
     ) -> Iterator[http.client.HTTPResponse]:
-        headers = dict(headers or {})
+        headers = self._headers | (headers or {})
         if token := self._token() if callable(self._token) else self._token:
             headers["Authorization"] = f"Bearer {token}"
         is_repeatable = not isinstance(body, Iterator)

@@ -5,6 +5,10 @@ its three UDP ports. A machine polls ``tenants_path`` for a ``TenantList``, and 
 ``SeatReport`` to ``seat_path``. Both are JSON. A token names one seat, and opens only that seat's
 two paths.
 
+Release 0.3 refuses unknown fields and query parameters, but ignores headers. So a newer machine
+sends VERSION_HEADER with both requests. Only with it does a server list the *high* slots, and
+answer a known ETag with just the changes since (as in RFC 3229).
+
 No private key is stored or sent. The server that enrols a tenant makes a throwaway key, derives the
 tenant's keys from its exchange with the gateway's public key, and stores only the public halves.
 The machines derive the same keys from the other side, so they need no invitation and no backup.
@@ -33,6 +37,8 @@ LOW_SLOT_PORTS = range(20_000, 20_000 + PORTS_PER_SLOT * LOW_SLOTS)
 HIGH_SLOT_PORTS = range(8000, 8000 + PORTS_PER_SLOT * (SLOTS - LOW_SLOTS))
 FIRST_PORT = HIGH_SLOT_PORTS[0]  # The two ranges are adjacent, so a firewall needs one rule.
 LAST_PORT = LOW_SLOT_PORTS[-1]
+VERSION_HEADER = "Wgmap-Machine-Version"
+MACHINE_VERSION = 2  # of this contract; a machine without the header has version 1
 LINK_NETWORK = "198.18.0.0/15"  # of the links between a machine and its tenants
 REPORT_INTERVAL_S = SAMPLE_S  # A machine also reports soon after each change.
 SILENCE_S = 120.0  # without a report; then the machine counts as gone
@@ -40,6 +46,7 @@ SIGNED_GROUP = "shared-gateway"  # its name in a signed tenant, where no server 
 MAX_PROBLEM = 120  # characters; the servers cut off the rest
 
 Slot = Annotated[int, Meta(ge=0, lt=SLOTS)]
+LowSlot = Annotated[int, Meta(ge=0, lt=LOW_SLOTS)]
 OccupiedSlots = Annotated[tuple[Slot, ...], Meta(max_length=SLOTS)]
 Identifier = Annotated[str, Meta(pattern=r"^[A-Za-z0-9_.-]{1,64}$(?!\n)")]
 ByteCount = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
@@ -147,7 +154,7 @@ class TenantList(Struct, frozen=True, omit_defaults=True):
     key: str  # the public half of the machines' secret
     tenants: tuple[ListedTenant, ...]  # in the order of their slots, without the suspended ones
     is_large: bool = False  # the cluster, for ``UsageSchedule``; release 0.3 lacks and ignores it
-    cursor: str = ""  # names this state of the list; a server of release 0.3 sends none
+    cursor: str = ""  # the ETag, which names the content; release 0.3 sends and gets none
     since: str = ""
     vacated: OccupiedSlots = ()
 

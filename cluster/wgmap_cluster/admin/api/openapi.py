@@ -12,6 +12,7 @@ from typing_extensions import TypedDict
 
 from wgmap import __version__
 from wgmap.cli.api_client import REPETITION
+from wgmap.protocol.shared_gateways import VERSION_HEADER
 from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.paging import Page
 from wgmap_cluster.admin.api.route import (
@@ -137,7 +138,7 @@ def _operation(route: Route, schemas: Json) -> Json:
         "summary": summary,
         "x-role": route.role.name.lower(),
         "x-tenants": route.is_for_tenants,
-        "parameters": [*_parameters(route), *_headers(route)],
+        "parameters": [*_parameters(route), *_headers(route), *_machine_headers(route)],
         "responses": _responses(route, schemas),
     }
     if description.strip():
@@ -173,6 +174,14 @@ def _parameter_schema(schema: Json) -> Json:
     elif choices:
         result["anyOf"] = choices
     return result
+
+
+def _machine_headers(route: Route) -> list[Json]:
+    if "machine_version" not in route.hints:
+        return []
+    text = "With 2, the machine serves the slots above 999, and takes the changes of its list."
+    schema = {"type": "integer", "default": 1}
+    return [{"name": VERSION_HEADER, "in": "header", "description": text, "schema": schema}]
 
 
 def _headers(route: Route) -> list[Json]:

@@ -10,6 +10,8 @@ the names of its parameters say where their values come from:
 - ``revision``: the value of If-Match (RFC 9110, 13.1.1), or None;
 - ``is_repetition``: whether the client says that another server may have made this change already;
 - ``last_event_id``: the value of Last-Event-ID, or None;
+- ``known_etags``: the values of If-None-Match, without their quotes;
+- ``machine_version``: the version of the contract that a shared gateway's machine follows;
 - any other name: the path or the query, in which a parameter of type ``tuple`` may be repeated.
 
 A handler returns a JSON value, an iterator of values (streamed as an array), a ``Page``, ``Chunks``
@@ -49,7 +51,17 @@ DIAGNOSTIC_PATHS = frozenset(
     f"/v1/{name}" for name in ("counters", "events", "history", "servers", "status", "whoami")
 )
 _SPECIAL_PARAMETERS = frozenset(
-    {"body", "caller", "chunks", "origin", "revision", "is_repetition", "last_event_id"}
+    {
+        "body",
+        "caller",
+        "chunks",
+        "origin",
+        "revision",
+        "is_repetition",
+        "last_event_id",
+        "known_etags",
+        "machine_version",
+    }
 )
 
 Chunks: TypeAlias = AsyncGenerator[bytes, None]  # a streamed body of a request or a response
@@ -57,9 +69,10 @@ Chunks: TypeAlias = AsyncGenerator[bytes, None]  # a streamed body of a request 
 
 @dataclass(frozen=True)
 class Polled:
-    """An encoded JSON response that clients poll. A request with its ETag gets the status 304."""
+    """A response that clients poll. Its handler compares the ETag, and so may skip the work."""
 
-    data: bytes
+    etag: str  # without the quotes
+    data: bytes | None  # encoded JSON; None for the status 304
 
 
 class Barrier(Enum):

@@ -420,7 +420,7 @@ class Tenants:
         while placement:
             seats = list(filter(None, self._machine.state.seats_of(placement.gateway).values()))
             silent = {seat.number for seat in seats if is_silent(seat, self._time.unix_time())}
-            serving = {seat.number for seat in seats if placement.slot in seat.slots}
+            serving = {seat.number for seat in seats if placement.slot in seat.occupied()}
             if serving <= silent or now() >= deadline:
                 return sorted(serving | silent)
             await asyncio.sleep(POLL_S)

@@ -21,7 +21,7 @@ from wgmap_cluster.admin.api.route import Barrier, Route
 from wgmap_cluster.admin.api.tenants import Search
 from wgmap_cluster.admin.fleet import search_text
 from wgmap_cluster.admin.responders import Responders
-from wgmap_cluster.admin.tenant_lists import placed_tenants
+from wgmap_cluster.admin.tenant_lists import placed_with_ids
 from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.state.commands import Origin, Reading, RecordUsage
 from wgmap_cluster.state.machine import Machine
@@ -68,18 +68,18 @@ def seat_usage_commands(
 ) -> Iterator[RecordUsage]:
     """Return the commands that record a machine's traffic counters, for its gateway's tenants."""
     readings = []
-    for tenant, placement in placed_tenants(state, gateway):
-        if counts := report.counters.get(placement.id):
-            epoch = sha256(f"{seat} {placement.id} {counts.epoch}".encode()).digest()
-            traffic = Traffic(
-                counts.gateway_in,
-                counts.gateway_out,
-                counts.exit_in,
-                counts.exit_out,
-                other_in=counts.other_in,
-                other_out=counts.other_out,
-            )
-            readings.append(Reading(tenant.number, epoch[:EPOCH_ID_BYTES], traffic))
+    for tenant, placement in placed_with_ids(state, gateway, report.counters):
+        counts = report.counters[placement.id]
+        epoch = sha256(f"{seat} {placement.id} {counts.epoch}".encode()).digest()
+        traffic = Traffic(
+            counts.gateway_in,
+            counts.gateway_out,
+            counts.exit_in,
+            counts.exit_out,
+            other_in=counts.other_in,
+            other_out=counts.other_out,
+        )
+        readings.append(Reading(tenant.number, epoch[:EPOCH_ID_BYTES], traffic))
     return usage_commands(state, f"seat {seat}", readings, origin)
 
 

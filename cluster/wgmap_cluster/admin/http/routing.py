@@ -7,10 +7,10 @@ import asyncio
 import inspect
 import json
 import pwd
+import re
 import traceback
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from contextlib import aclosing
-from hashlib import sha256
 from http import HTTPStatus
 from itertools import islice
 from typing import Any
@@ -27,6 +27,7 @@ from wgmap.daemon.log import Logger
 from wgmap.errors import ConfigError, ForbiddenError, TooFastError, UnavailableError, WgmapError
 from wgmap.limits.token_bucket import RateLimiter
 from wgmap.net import unix
+from wgmap.protocol.shared_gateways import VERSION_HEADER
 from wgmap_cluster.admin.api.barrier import ReadBarrier
 from wgmap_cluster.admin.api.caller import Caller
 from wgmap_cluster.admin.api.openapi import PROBLEM_JSON, Problem
@@ -63,6 +64,8 @@ AUTHORIZE: web.RequestKey[Callable[[bool], Awaitable[None]]] = web.RequestKey("a
 SERVER = web.AppKey("server", str)  # the name of this server
 TIME = web.AppKey("time", ClusterTime)
 LOG_LIMIT = web.AppKey("log_limit", RateLimiter)  # of refusals by tenant, and failures by route
+_ETAG = re.compile(r'"([^"]*)"')
+_VERSION = re.compile("[0-9]{1,9}")
 _LOG = Logger("admin")
 
 
@@ -163,12 +166,7 @@ async def _special_arguments(route: Route, request: web.Request) -> dict[str, An
         arguments["caller"] = request[CALLER]
     if "chunks" in route.hints:
         arguments["chunks"] = _stream_body(request)
-    if "revision" in route.hints:
-        arguments["revision"] = _parse_if_match(request.headers.get("If-Match", "*"))
-    if "is_repetition" in route.hints:
-        arguments["is_repetition"] = request.headers.get(REPETITION) == "true"
-    if "last_event_id" in route.hints:
-        arguments["last_event_id"] = request.headers.get(LAST_EVENT_ID) or None
+    arguments |= _header_arguments(route, request)
     if "body" in route.hints:
         try:
             data = await request.clone(client_max_size=_body_limit(route, request[CALLER])).read()
@@ -177,6 +175,21 @@ async def _special_arguments(route: Route, request: web.Request) -> dict[str, An
         arguments["body"] = parse_body(data, route.hints["body"])
     if "origin" in route.hints:
         arguments["origin"] = _origin(request)
+    return arguments
+
+
+def _header_arguments(route: Route, request: web.Request) -> dict[str, Any]:
+    arguments: dict[str, Any] = {}
+    if "revision" in route.hints:
+        arguments["revision"] = _parse_if_match(request.headers.get("If-Match", "*"))
+    if "is_repetition" in route.hints:
+        arguments["is_repetition"] = request.headers.get(REPETITION) == "true"
+    if "last_event_id" in route.hints:
+        arguments["last_event_id"] = request.headers.get(LAST_EVENT_ID) or None
+    if "known_etags" in route.hints:
+        arguments["known_etags"] = _ETAG.findall(request.headers.get("If-None-Match", ""))
+    if "machine_version" in route.hints:
+        arguments["machine_version"] = _parse_version(request.headers.get(VERSION_HEADER, "1"))
     return arguments
 
 
@@ -224,6 +237,12 @@ def _parse_if_match(header: str) -> int | None:
     return int(match[1]) if match[1] else None
 
 
+def _parse_version(header: str) -> int:
+    if not _VERSION.fullmatch(header):
+        raise ConfigError(f"{VERSION_HEADER}: {header!r} is not a number")
+    return int(header)
+
+
 async def _stream_body(request: web.Request) -> Chunks:
     """Yield the body as it arrives; raises UnavailableError if it breaks off or stalls."""
     while True:
@@ -249,8 +268,8 @@ async def _respond(
         headers |= _page_headers(request, result)
         return await _stream_response(request, route.media, chunks, headers)
     if isinstance(result, Polled):
-        headers["ETag"] = f'"{sha256(result.data).hexdigest()}"'
-        if headers["ETag"] in request.headers.get("If-None-Match", ""):
+        headers["ETag"] = f'"{result.etag}"'
+        if result.data is None:
             return web.Response(status=HTTPStatus.NOT_MODIFIED, headers=headers)
         return web.Response(body=result.data, content_type=route.media, headers=headers)
     if route.etag:

@@ -1,13 +1,14 @@
 """Shared gateways, as operators, tenants and the two machines see them through the API."""
 
 import asyncio
+import io
 import json
 import tomllib
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import msgspec
 import pytest
@@ -17,14 +18,19 @@ from support.builders import state_machine
 from support.builders.admin_cluster import Ended, serving, wgmap
 from support.builders.tls_api import Opened, opening
 from wgmap.errors import ConfigError, ExitCode
-from wgmap.identifiers import TenantId
+from wgmap.identifiers import PeerNumber, TenantId
 from wgmap.limits.token_bucket import Rate
 from wgmap.protocol import trust
 from wgmap.protocol.shared_gateways import (
+    LOW_SLOTS,
+    MACHINE_VERSION,
     SEATS,
     SILENCE_S,
     SLOTS,
+    VERSION_HEADER,
     ListedTenant,
+    SeatReport,
+    TenantBytes,
     TenantList,
     derive_keys,
     seat_path,
@@ -33,17 +39,19 @@ from wgmap.protocol.shared_gateways import (
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_agent.host.store import CONTROL_KEY, TRUST
 from wgmap_agent.shared_gateway import files
+from wgmap_agent.shared_gateway.api import Api
 from wgmap_cluster.admin import metrics
 from wgmap_cluster.admin.api import tenants
 from wgmap_cluster.admin.api.fields import format_key
 from wgmap_cluster.admin.feed import Feed
-from wgmap_cluster.admin.gateway_health import GatewayHealth
+from wgmap_cluster.admin.gateway_health import OLD_RELEASE, GatewayHealth
 from wgmap_cluster.admin.http import auth
 from wgmap_cluster.state.commands import Expire, Hold, SetPresence
 from wgmap_cluster.state.machine import Machine, digest
 from wgmap_cluster.state.prefixes import text
 from wgmap_cluster.state.rows import Audit, Event, Presence
 from wgmap_cluster.state.state import State
+from wgmap_cluster.state.usage import totals_of
 from wgmap_cluster.stream.notes import ClusterTime
 
 SECRET = PrivateKey(bytes(range(32)))
@@ -62,6 +70,7 @@ class Isp:
     opened: Opened
     tokens: dict[int, str]
     active_seat: int | None = 1  # whose machine has the floating address
+    old_seats: tuple[int, ...] = ()  # whose machines have release 0.3
 
     @property
     def state(self) -> State:
@@ -96,16 +105,42 @@ class Isp:
         await self.sign(INIT)
         return (await self.sign("device add phone")).out
 
-    async def listed(self) -> dict[str, ListedTenant]:
-        body = await self.opened.text(tenants_path("edge", 1), self.tokens[1])
+    async def listed(self, seat: int = 1) -> dict[str, ListedTenant]:
+        path = tenants_path("edge", seat)
+        async with (
+            self.opened.session(self.tokens[seat]) as session,
+            session.get(path, headers=self._headers(seat)) as response,
+        ):
+            body = await response.read()
         return {each.name: each for each in msgspec.json.decode(body, type=TenantList).tenants}
 
+    def _headers(self, seat: int) -> dict[str, str]:
+        return {} if seat in self.old_seats else {VERSION_HEADER: str(MACHINE_VERSION)}
+
+    async def fill(self, count: int) -> None:
+        """Add and place tenants until there are so many."""
+        cluster = self.opened.cluster
+        for number in range(len(self.state.slots_of("edge")) + 1, count + 1):
+            await cluster.set_tenant(number)
+            gateway = self.state.gateways["edge"]
+            await cluster.api.gateways.place(TenantId(number), gateway, state_machine.ORIGIN)
+
     async def report(self, seat: int, **problems: str) -> tuple[int, Any]:
-        listed = await self.listed()
+        listed = await self.listed(seat)
         by_id = {listed[name].id: problem for name, problem in problems.items()}
         slots = [tenant.slot for tenant in listed.values()]
         body = {"problems": by_id, "slots": slots, "has_address": seat == self.active_seat}
-        return await self.opened.ask("POST", seat_path("edge", seat), self.tokens[seat], json=body)
+        return await self.post(seat, body)
+
+    async def post(self, seat: int, report: object) -> tuple[int, Any]:
+        path = seat_path("edge", seat)
+        headers = self._headers(seat) | {"Content-Type": "application/json"}
+        data = io.BytesIO(msgspec.json.encode(report))
+        async with (
+            self.opened.session(self.tokens[seat]) as session,
+            session.post(path, data=data, headers=headers) as response,
+        ):
+            return response.status, await response.json()
 
     async def hold(self, tenant: int) -> None:
         """Register a tenant's agent in seat 1, so that it becomes its group's active member."""
@@ -525,17 +560,86 @@ async def test_a_tenant_learns_of_its_outage_but_nothing_of_the_machines(isp: Is
 
 @pytest.mark.slow
 async def test_the_largest_status_report_of_a_full_gateway_fits_into_the_raft_log(isp: Isp) -> None:
-    cluster = isp.opened.cluster
     await isp.run(f"gateway set edge --max-tenants {SLOTS}")
-    for number in range(1, SLOTS + 1):
-        await cluster.set_tenant(number)
-        await cluster.api.gateways.place(
-            TenantId(number), isp.state.gateways["edge"], state_machine.ORIGIN
-        )
+    for seat in SEATS:
+        await isp.report(seat)
+    state = isp.state
+    state.put(replace(state.cluster, last_peer=PeerNumber(1 << 31)))  # Such numbers take 5 bytes.
+    await isp.fill(SLOTS)
     problems = {name: name * 100 for name in await isp.listed()}
     assert (await isp.report(1, **problems))[0] == 200
     assert [labels["reason"] for labels in isp.series("tenant_not_served")] == ["failed"] * SLOTS
     assert len(await isp.warnings()) <= 10
+    assert state.seats[1, b"edge"].occupied() == set(range(SLOTS))
+
+    # A stopping machine sends all counters, soon after a start has sent them too.
+    for size in (1 << 33, 1 << 34):
+        counted = TenantBytes("0123456789abcdef", *[size] * 6)
+        counters = dict.fromkeys((each.id for each in (await isp.listed()).values()), counted)
+        assert (await isp.post(2, SeatReport(counters=counters)))[0] == 200
+    assert totals_of(state, TenantId(SLOTS)).gateway_in == 1 << 34
+
+
+async def test_no_report_writes_what_release_0_3_cannot_read_until_a_limit_is_raised(
+    isp: Isp,
+) -> None:
+    machine = isp.opened.cluster.machine
+    await isp.run(f"gateway set edge --max-tenants {LOW_SLOTS}")
+    await isp.add_customer("acme")
+    await isp.report(1)
+    report = SeatReport(slots=(0, SLOTS - 1))
+    await isp.opened.cluster.api.gateways.report_seat(
+        "edge", 2, report, state_machine.ORIGIN, MACHINE_VERSION
+    )
+    assert machine.version == 1
+    await isp.run(f"gateway set edge --max-tenants {LOW_SLOTS + 1}")
+    assert (machine.version, isp.state.cluster.is_extended) == (2, True)
+
+
+@pytest.mark.slow
+async def test_a_high_slot_needs_both_machines_upgraded_and_an_old_one_keeps_the_low_slots(
+    isp: Isp,
+) -> None:
+    await isp.run(f"gateway set edge --max-tenants {SLOTS}")
+    await isp.fill(LOW_SLOTS)
+    await isp.run("tenant add acme --overlay 10.66.0.0/16")
+    for isp.old_seats in ((1, 2), (1,), (2,)):
+        for seat in SEATS:
+            await isp.report(seat)
+        refusal = await isp.refusal("device add phone --tenant acme")
+        assert "full until both its machines report release 0.4" in refusal
+    isp.old_seats = ()
+    await isp.report(2)
+    assert "192.0.2.100:8000" in await isp.run("device add phone --tenant acme")
+    assert (await isp.listed(2))["acme"].slot == LOW_SLOTS
+
+    isp.old_seats = (2,)  # a rollback
+    assert [each.slot for each in (await isp.listed(2)).values()] == list(range(LOW_SLOTS))
+    await isp.report(2)
+    shown = json.loads(await isp.run("gateway show edge --json --search acme"))
+    assert shown["slots"][0]["problem"] == f"seat 2: {OLD_RELEASE}"
+
+
+async def test_a_machine_fetches_the_whole_list_once_and_then_only_its_changes(
+    isp: Isp, tmp_path: Path
+) -> None:
+    async def poll() -> tuple[bool, list[str], tuple[int, ...]] | None:
+        answer = await asyncio.to_thread(api.new_list)
+        return answer and (bool(answer.since), [t.name for t in answer.tenants], answer.vacated)
+
+    token_file = tmp_path / "token"
+    token_file.write_text(isp.tokens[1])
+    config = Mock(gateway="edge", seat=1, servers=[isp.opened.url], token_file=token_file)
+    with patch("ssl.create_default_context", return_value=isp.opened.trusting):
+        api = Api(config, SECRET.public)
+    for name in ("acme", "globex"):
+        await isp.add_customer(name)
+    assert await poll() == (False, ["acme", "globex"], ())
+    assert await poll() is None
+    await isp.run("tenant suspend acme")
+    await isp.add_customer("initech")
+    assert await poll() == (True, ["initech"], (0,))
+    assert await poll() is None
 
 
 async def test_suspending_and_deleting_a_tenant_frees_its_gateway_slot_and_rows(isp: Isp) -> None:

@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 
 import pytest
+from msgspec.structs import replace
 
 from support.builders.state_machine import ORIGIN, Driver, enrol, key, load_snapshot, register
 from support.calls import count_calls
@@ -12,7 +13,7 @@ from wgmap_cluster.replica.evaluation import evaluate
 from wgmap_cluster.state import capacity, commands
 from wgmap_cluster.state.commands import Command, Done, Reason, Refused, encode
 from wgmap_cluster.state.machine import Machine, SnapshotError
-from wgmap_cluster.state.rows import Cluster, Role, Row, Tenant, Token, pack
+from wgmap_cluster.state.rows import Cluster, Gateway, Role, Row, Tenant, Token, pack
 
 
 def tenants(count: int) -> list[Row]:
@@ -64,6 +65,24 @@ def test_the_first_beyond_a_limit_of_release_0_3_needs_all_servers_and_bars_that
         load_snapshot(Machine(), snapshot)
     with pytest.raises(backup.BackupError, match="version 2"):
         next(backup.read(saved))
+
+
+@pytest.mark.parametrize("is_new", [True, False])
+def test_a_gateway_for_more_tenants_than_release_0_3_has_slots_needs_all_servers(
+    *, is_new: bool
+) -> None:
+    driver = Driver()
+    gateway = Gateway("edge", bytes((192, 0, 2, 9)), key(30), 1000)
+    assert beside_an_old_server(driver, commands.AddGateway(gateway, ORIGIN)) == Done(1)
+    command: Command = commands.AddGateway(replace(gateway, max_tenants=1001), ORIGIN)
+    if not is_new:
+        driver.done(commands.AddGateway(gateway, ORIGIN))
+        command = commands.SetGateway("edge", 1001, ORIGIN)
+    assert commands.version_of(command) == 2
+    refusal = beside_an_old_server(driver, command)
+    assert refusal == Refused(Reason.NEEDS_UPGRADE, f"upgrade ms3; {capacity.UPGRADE_ADVICE}")
+    driver.done(command)
+    assert driver.machine.state.cluster.is_extended
 
 
 def test_the_default_tenant_is_not_counted(monkeypatch: pytest.MonkeyPatch) -> None:
