@@ -309,6 +309,12 @@ def enable_gateway(resolvers: tuple[IPAddress, ...], config: Path) -> None:
     metavar="PREFIX",
     help="A private or directly connected network with customers' hosts or devices. Repeatable.",
 )
+@click.option(
+    "--tenants-per-worker",
+    type=int,
+    metavar="N",
+    help="Tenants whose agents share one process, from 1 to 100. Default: 100.",
+)
 @tenants_config_option
 def enable_shared_gateway(config: Path, **options: object) -> None:
     """Serve all tenants of a shared gateway, with its private key from standard input.

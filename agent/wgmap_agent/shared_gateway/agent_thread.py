@@ -14,7 +14,7 @@ from functools import partial
 
 from wgmap.errors import ConflictError, WgmapError
 from wgmap_agent.daemon.service import Service
-from wgmap_agent.shared_gateway import budget, hosted
+from wgmap_agent.shared_gateway import hosted
 from wgmap_agent.shared_gateway.hosted import Health
 from wgmap_agent.shared_gateway.sandbox import AGENT_CONFIG, HOME
 
@@ -65,6 +65,12 @@ class AgentThread:
             return self._has_found_lock
         return self._unanswered_checks >= STUCK_CHECKS
 
+    @property
+    def size(self) -> int:
+        """The estimated bytes of the agent's tables."""
+        running = self._running
+        return running[1].footprint().bytes if running else 0
+
     def start(self) -> None:
         """Start the thread. If the process can have no more, ``ended`` says so."""
         try:
@@ -95,10 +101,6 @@ class AgentThread:
             ctypes.pythonapi.PyThreadState_SetAsyncExc(thread, ctypes.py_object(SystemExit))
         self._unanswered_checks += 1
         self._call(self._answer)
-
-    def measure(self) -> int:
-        """Return roughly the bytes that the agent holds. It may take seconds, in any thread."""
-        return budget.measure(self._running or (), border=self)
 
     def _call(self, function: Callable[[Service], None]) -> None:
         """Have the thread call a function with its service, if that runs."""

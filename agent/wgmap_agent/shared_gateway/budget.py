@@ -1,47 +1,47 @@
 """The resources that a worker may use, by its number of slots, and the watch on its memory.
 
-A worker with one slot may use what one busy tenant needs. Each further slot adds less than that,
-because few tenants are busy at once.
+The limits hold all its tenants while they are idle, and one of them at its worst. Tasks,
+descriptors and log lines cost nothing while unused, so there every tenant gets its worst case.
 """
 
-import gc
 import os
-import sys
-from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
-from types import FunctionType, ModuleType
-from typing import NamedTuple
 
+from wgmap.daemon.log import SOURCE_RATE
+from wgmap_agent.shared_gateway import tenant_bounds
+
+_MB = 1 << 20
+_PROCESS_BYTES = 96 * _MB  # Python and the modules
+_PROCESS_TASKS = 16
+_PROCESS_DESCRIPTORS = 1024
+# What a tenant's dnsmasq and, if the kernel has no WireGuard, its three wireguard-go add:
+_PROGRAM_BYTES = 32 * _MB
+_PROGRAM_TASKS = 128  # dnsmasq forks for TCP, and Go starts threads by the number of cores.
+_PROGRAM_LOG_LINES = 100  # a minute
+# Python uses one core at most. The rest is for the kernel's and the programs' work.
+_CPU_PERCENT = 140
+_CPU_PERCENT_PER_SLOT = 10
 # Each wireguard-go and each dnsmasq has one instance, with one or two watches.
 INOTIFY_INSTANCES_PER_USER = 8
 INOTIFY_WATCHES_PER_USER = 32
 NEARLY_FULL = 0.9  # of the memory limit
-LARGE_TENANT_BYTES = 16 << 20  # The restart of a smaller tenant would free too little.
-MAX_MEASURED_OBJECTS = 500_000  # of one tenant; the measurement itself needs memory for each
+LARGE_TENANT_BYTES = 16 * _MB  # The restart of a smaller tenant would free too little.
 _UNIT_PREFIX = "wgmap-tenants-worker@"
-
-
-class _Limit(NamedTuple):
-    first_slot: int
-    each_further_slot: int
-    unit: str = ""
-
-
-_LIMITS = {
-    "MemoryMax": _Limit(576, 64, "M"),
-    "CPUQuota": _Limit(150, 10, "%"),
-    "TasksMax": _Limit(544, 96),
-    "LimitNOFILE": _Limit(4096, 1024),
-    "LogRateLimitBurst": _Limit(400, 200),
-}
 
 
 def unit_settings(slots: int) -> dict[str, str]:
     """Return the limits of a worker's unit, by the names of systemd's settings."""
+    idle = _PROCESS_BYTES + slots * (tenant_bounds.IDLE_BYTES + _PROGRAM_BYTES)
+    worst = idle + tenant_bounds.SHARED_CACHE_BYTES + tenant_bounds.MAX_BYTES
+    lines = SOURCE_RATE.burst + 60 * SOURCE_RATE.per_s + _PROGRAM_LOG_LINES
     return {
-        name: f"{limit.first_slot + limit.each_further_slot * (slots - 1)}{limit.unit}"
-        for name, limit in _LIMITS.items()
+        "MemoryMax": f"{worst / NEARLY_FULL / _MB:.0f}M",
+        "CPUQuota": f"{_CPU_PERCENT + slots * _CPU_PERCENT_PER_SLOT}%",
+        "TasksMax": str(_PROCESS_TASKS + slots * (tenant_bounds.MAX_TASKS + _PROGRAM_TASKS)),
+        "LimitNOFILE": str(_PROCESS_DESCRIPTORS + slots * tenant_bounds.MAX_DESCRIPTORS),
+        "LogRateLimitIntervalSec": "60",
+        "LogRateLimitBurst": f"{slots * lines:.0f}",
     }
 
 
@@ -71,28 +71,6 @@ class MemoryGauge:
         statistics = dict(line.split() for line in _read(self._statistics).splitlines())
         cache = int(statistics["active_file"]) + int(statistics["inactive_file"])
         return int(_read(self._current)) - cache > NEARLY_FULL * int(limit)
-
-
-def measure(roots: Iterable[object], border: object) -> int:
-    """Return roughly the bytes of the objects that some roots keep alive, but not via ``border``.
-
-    The kernel cannot tell which thread holds a process's memory, and a count of known tables would
-    miss the one that a bug lets grow. Classes and modules are shared, and left out.
-    """
-    seen = {id(border)}
-    pending = list(roots)
-    total = 0
-    while pending and len(seen) < MAX_MEASURED_OBJECTS:
-        item = pending.pop()
-        if id(item) in seen or isinstance(item, type | ModuleType):
-            continue
-        seen.add(id(item))
-        total += sys.getsizeof(item)
-        if isinstance(item, FunctionType):
-            pending += item.__closure__ or ()
-        else:
-            pending += gc.get_referents(item)
-    return total
 
 
 def _read(descriptor: int) -> str:

@@ -110,8 +110,8 @@ async def _run(
 async def _limit_memory(tenants: "Tenants", gauge: budget.MemoryGauge) -> NoReturn:
     while True:
         await asyncio.sleep(agent_thread.CHECK_S)
-        if gauge.is_nearly_full() and not await tenants.restart_largest():
-            await asyncio.sleep(MAX_PAUSE_S)  # Measuring again at once would only waste CPU.
+        if gauge.is_nearly_full():
+            tenants.restart_largest()
 
 
 class Tenants:
@@ -179,20 +179,14 @@ class Tenants:
                     log.error("an agent is stuck; restarting the worker", tenant=tenant.order.name)
                     return
 
-    async def restart_largest(self) -> bool:
-        """Restart the agent that holds the most memory, if that is much. Return whether it was."""
+    def restart_largest(self) -> None:
+        """Restart the agent that holds the most memory, if that is much."""
         agents = {each.agent: each.order.name for each in self._tenants.values() if each.agent}
-        sizes = {agent: await asyncio.to_thread(agent.measure) for agent in agents}
-        largest = max(sizes, key=sizes.__getitem__, default=None)
-        if largest is None or sizes[largest] < budget.LARGE_TENANT_BYTES:
-            log.warning("memory is nearly full, but no agent is large")
-            return False
-        megabytes = sizes[largest] >> 20
-        log.warning("memory is nearly full; restarting", tenant=agents[largest], mb=megabytes)
-        largest.stop()
-        await asyncio.wait([largest.ended])
-        gc.collect()
-        return True
+        largest = max(agents, key=lambda agent: agent.size, default=None)
+        if largest is not None and largest.size >= budget.LARGE_TENANT_BYTES:
+            log.warning("memory is nearly full; restarting an agent", tenant=agents[largest])
+            largest.stop()
+            largest.ended.add_done_callback(lambda _: gc.collect())  # A service is full of cycles.
 
     async def stop_agents(self) -> None:
         """Give all agents EXIT_S to save their state. The dnsmasqs keep running."""

@@ -65,10 +65,12 @@ TIMEOUT_S = 120.0
 _FIRST_UID = 1_000_000_000
 _UID_RANGES = 30_000
 _UIDS_PER_MACHINE = 31_000
-_IN_SANDBOX = """\
-import pathlib, sys
-from wgmap_agent.shared_gateway import sandbox
-sandbox.run(pathlib.Path(sys.argv[1]), sys.argv[2:])
+_ENTER_WORKER = """\
+import os, pathlib, sys
+from wgmap_agent.shared_gateway import placement, sandbox
+directory = pathlib.Path(sys.argv.pop(1)).resolve()
+slot = int(directory.name)
+confinement = sandbox.enter(directory.parent, placement.Worker.parse(directory.parent.name))
 """
 
 
@@ -184,10 +186,31 @@ class Machine:
         """Return whether a tenant's agent answers, and says that it is registered."""
         return bool((observation.agent_status(self.socket(tenant)) or {}).get("registered"))
 
-    def as_tenant(self, tenant: str, *argv: str) -> list[str]:
-        """Return the command line that runs a program with the privileges of a tenant's agent."""
+    def thread(self, tenant: str) -> int | None:
+        """Return the ID of the thread that runs a tenant's agent, or None unless it runs."""
+        worker = self.pid(tenant)
+        if worker is None:
+            return None
+        uid = self._slots().uid(self.slot(tenant))
+        with suppress(psutil.NoSuchProcess):
+            threads = [psutil.Process(thread.id) for thread in psutil.Process(worker).threads()]
+            # The tenant's other threads are started by that one, so they are younger.
+            own = [(each.create_time(), each.pid) for each in threads if each.uids().real == uid]
+            return min(own)[1] if own else None
+        return None
+
+    def as_worker(self, tenant: str, code: str, *arguments: str) -> list[str]:
+        """Return the command line that runs Python code with all rights of a tenant's worker.
+
+        The code has the variables ``slot`` and ``confinement``, which is the ``Sandbox``.
+        """
         directory = self.directory / str(self.slot(tenant))
-        return [sys.executable, "-P", "-c", _IN_SANDBOX, str(directory), *argv]
+        return [sys.executable, "-P", "-c", _ENTER_WORKER + code, str(directory), *arguments]
+
+    def as_program(self, tenant: str, program: str, *argv: str) -> list[str]:
+        """Return the command line that runs a command as a tenant's "agent" or "resolver" would."""
+        code = f"confinement.enter_{program}(slot); os.execvp(sys.argv[1], sys.argv[1:])"
+        return self.as_worker(tenant, code, *argv)
 
     def describe(self) -> str:
         """Return the status and the ends of all logs, for an error message."""

@@ -43,6 +43,7 @@ from wgmap_agent.shared_gateway.config import TenantsConfig
 from wgmap_agent.shared_gateway.core import Core
 from wgmap_agent.shared_gateway.machine_rules import FRAGMENT_BURST, Machine, Shares, Tenant
 from wgmap_agent.shared_gateway.machine_table import NAME, MachineTable
+from wgmap_agent.shared_gateway.placement import Worker
 from wgmap_agent.shared_gateway.slots import Slots
 from wgmap_agent.shared_gateway.supervisor import Supervisor
 from wgmap_agent.shared_gateway.tenant_elements import elements_of
@@ -566,11 +567,13 @@ def test_the_next_tenant_in_a_slot_inherits_no_connection(site: Site, tmp_path: 
         sources[tenant] = source_of(server)
     bystander = site.listen(site.inside[BOLT], 40000)
     prefix = f"{site.machine.name}-"
-    slots = Slots(Mock(TenantsConfig, directory=tmp_path, first_uid=65534, netns_prefix=prefix))
+    config = Mock(TenantsConfig, directory=tmp_path, netns_prefix=prefix)
+    config.configure_mock(first_uid=65536, launcher="processes")
+    slots = Slots(config)
     with site.machine.entered():
         slots.disconnect(ACME.slot)
-        site.stack.callback(slots.remove, ACME.slot)
-        slots.create(ACME.slot)
+        site.stack.callback(slots.remove, [ACME.slot])
+        slots.create(ACME.slot, Worker(ACME.slot, ACME.slot))
     with socket_in(f"{prefix}{ACME.slot}", socket.AF_INET) as attacker:
         attacker.bind(("", 40000))
         for source in sources.values():

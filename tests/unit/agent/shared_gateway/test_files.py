@@ -148,15 +148,19 @@ def test_an_agent_starts_with_the_listed_identity_in_place_of_its_saved_one(
     saved.write_text("with the former servers")
     saved.parent.with_name(saved.name).write_text(make()[saved.name])
     monkeypatch.setattr(sandbox, "HOME", tmp_path / "0")
-    sandbox._link_identity()
+    sandbox._link_files()
     assert saved.read_text() == IDENTITY
 
 
-def test_a_slot_gets_its_credentials_only_once(tmp_path: Path) -> None:
-    slots = Slots(Mock(TenantsConfig, directory=tmp_path, first_uid=os.getuid()))
+def test_a_slot_gets_its_credentials_only_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    slots = Slots(Mock(TenantsConfig, directory=tmp_path, first_uid=os.getuid(), launcher=""))
     (tmp_path / "0/state").mkdir(parents=True)
     for text in ("new", "old"):
         slots.write(0, {"trust.key": text, "agent.toml": text})
+    monkeypatch.setattr(sandbox, "HOME", tmp_path / "0")
+    sandbox._link_files()
     assert (tmp_path / "0/agent.toml").read_text() == "old"
     assert (tmp_path / "0/state/trust.key").read_text() == "new"
 
