@@ -206,13 +206,17 @@ class Responder(ServerHost):
 
     def _start(self, process: Process) -> None:
         """Give a new responder the tables and a lease. It has no subscriptions."""
-        machine = self._log.driver.machine
-        rows = tuple(row for table in machine.copies() for row in table)
         process.service.on_replica_attached(self.world.now)
-        process.on_replica_message(Frame(machine.index, rows, begins=True))
-        process.on_replica_message(Frame(machine.index, ends=True))
+        self.send_snapshot(process)
         process.service.announce()
         process.on_replica_message(Lease(inf))
+
+    def send_snapshot(self, process: Process) -> None:
+        """Replace a responder's tables by the current ones."""
+        machine = self._log.driver.machine
+        rows = tuple(row for table in machine.copies() for row in table)
+        process.on_replica_message(Frame(machine.index, rows, begins=True))
+        process.on_replica_message(Frame(machine.index, ends=True))
 
     def set_lease(self, until: float) -> None:
         self.on_replica_message(Lease(until))

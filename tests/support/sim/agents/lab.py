@@ -269,6 +269,14 @@ class Lab:
         for server in self.servers:
             server.set_lease(0.0 if server.is_cut_off else inf)
 
+    def restore(self, driver: state_machine.Driver) -> None:
+        """Restart all servers with another state machine, as after a restore from a backup."""
+        self._log.driver = driver
+        self.driver = driver
+        self.state = driver.machine.state
+        for server in self.servers:
+            server.restart()
+
     def rotate_key(self) -> ClusterKey:
         """Give a cluster without a usable key a new one, as the leader would, and return it."""
         command = due_rotation(self.state, ())

@@ -20,8 +20,8 @@ OTHER_RULES = (
 class Site(Lab):
     """Two members, a server, and two connected devices. The first member holds the group."""
 
-    def __init__(self, delay: float = 0.02, policy: str = "") -> None:
-        super().__init__(delay=delay, agents=0)
+    def __init__(self, delay: float = 0.02, policy: str = "", servers: int = 3) -> None:
+        super().__init__(delay=delay, agents=0, servers=servers)
         self.add_gateway_group()
         self.first = self.add_member(1)
         self.second = self.add_member(2)

@@ -1,16 +1,19 @@
 """A responder's answers to gateways, and the meaning of a policy for groups and devices."""
 
+import dataclasses
 from ipaddress import ip_address
 from itertools import permutations, product
 from random import Random
 
 import dns.message
+import msgspec
 import pytest
 from dns.edns import ECSOption, Option
 from msgspec.structs import replace
 
 from support.builders.policies import policy_rows, rule
 from support.builders.tables import (
+    SETTINGS,
     Network,
     control,
     enrolled,
@@ -24,9 +27,10 @@ from support.builders.tables import (
     sent,
 )
 from support.properties.policy import SERVICES, random_peer, random_policy
-from wgmap.identifiers import DEFAULT_TENANT, PeerId, PeerNumber
-from wgmap.protocol import devices
+from wgmap.identifiers import DEFAULT_TENANT, PeerId, PeerNumber, TenantId
+from wgmap.protocol import devices, extension
 from wgmap.protocol.devices import (
+    ChangeNotice,
     ChangeQuery,
     Changes,
     Device,
@@ -42,9 +46,11 @@ from wgmap.protocol.devices import (
 )
 from wgmap.protocol.grants import Grant, Service, parse_grants
 from wgmap_cluster.responder.actions import Action
+from wgmap_cluster.responder.change_feed import SUBSCRIPTION_S
 from wgmap_cluster.state.peer_spec import GroupSpec, PeerSpec
-from wgmap_cluster.state.rows import Peer, Row, tombstone
+from wgmap_cluster.state.rows import Peer, Row, Tenant, tombstone
 from wgmap_cluster.stream.messages import DeviceUsage, DeviceUsageQuery, DeviceUsageReply
+from wgmap_cluster.stream.shards import all_shards
 
 POOL = "10.66.128.0/18"
 RESOLVER = "10.66.128.1/32"
@@ -462,3 +468,123 @@ def test_random_policies_mean_for_devices_what_they_mean_for_hosts(seed: int) ->
         assert _allows(services(network, *pair), service, *pair) == expected
         if expected and "a3" in (source, destination):
             assert _allows(outer["a3" if destination == "a3" else ""], service, *pair)
+
+
+# Notices of changes
+
+SUSPENDED = replace(device("d10", "phone"), suspended=True)
+
+
+def subscribe(network: Network, name: str, notice: int = 0) -> None:
+    cluster = network.service.consumer.tables.cluster.id
+    [answer] = tell(network, name, ChangeQuery(1, cluster, 0, subscribes=True, notice=notice))
+    assert isinstance(answer, Changes)
+    assert answer.is_subscribed
+
+
+def notices(actions: list[Action]) -> list[tuple[str, int]]:
+    """Return the recipient's address and the nonce of each notice."""
+    found = []
+    for send in sent(actions):
+        if send.destination[1] == devices.GATEWAY_PORT:
+            notice = devices.decode_to_gateway(send.datagram)
+            assert isinstance(notice, ChangeNotice)
+            found.append((send.destination[0], notice.nonce))
+    return found
+
+
+def gateway_in(tenant: TenantId) -> list[Row]:
+    """Return a tenant N with the group gN50, its member aN01, and last its device dN10."""
+    of = 100 * tenant + 50
+    member, _ = host("a1", of=of)
+    assert isinstance(member, Peer)
+    name = f"a{tenant}01"
+    phone = f"d{tenant}10"
+    phone_spec = replace(device("d10", of=of).spec, device_key=key(phone))
+    return [
+        Tenant(tenant),
+        replace(group(f"g{of}"), tenant=tenant),
+        replace(enrolled(name, "10.66.0.1/32", tenant=tenant), spec=member.spec),
+        Peer(number(phone), phone, b"", b"", tenant, phone_spec, id=PeerId(number(phone))),
+    ]
+
+
+@pytest.mark.parametrize("responders", [1, 2])
+def test_a_change_wakes_only_the_subscribed_members_of_its_tenant(responders: int) -> None:
+    tenants = {TenantId(each): gateway_in(TenantId(each)) for each in (1, 3, 5)}
+    shard = next(each for each in all_shards(responders) if each.has(TenantId(1)))
+    rows = (row for tenant in tenants.values() for row in tenant)
+    network = Network(*rows, settings=dataclasses.replace(SETTINGS, shard=shard))
+    subscribe(network, "a101")
+    subscribe(network, "a301")
+    tell(network, "a501", ChangeQuery(1))
+    for tenant, woken in ((3, [control("a301")]), (5, [])):
+        phone = tenants[TenantId(tenant)][-1]
+        assert isinstance(phone, Peer)
+        actions = network.change(replace(phone, suspended=True))
+        assert [address for address, _ in notices(actions)] == woken
+
+
+def test_only_an_answered_poll_that_names_a_notice_ends_its_repetitions() -> None:
+    network = start()
+    subscribe(network, "a1")
+    [(_, nonce)] = notices(network.change(SUSPENDED))
+    subscribe(network, "a1")  # It may be a delayed copy of the first poll.
+    assert notices(network.tick(1))
+    network.lease(0)
+    assert not tell(network, "a1", ChangeQuery(1, subscribes=True, notice=nonce))
+    assert notices(network.tick(3))
+    network.lease(3600)
+    subscribe(network, "a1", nonce)
+    assert not notices(network.tick(10))
+
+
+def test_a_notice_is_repeated_until_its_gateway_has_missed_a_renewal() -> None:
+    network = start()
+    subscribe(network, "a1")
+    network.change(SUSPENDED)
+    network.tick(devices.RENEWAL_S + 5)
+    assert notices(network.tick(5))
+    network.tick(10)
+    assert not notices(network.tick(SUBSCRIPTION_S))
+    assert not notices(network.change(device("d10", "phone"))), "the subscription has expired"
+
+
+def test_a_member_that_has_left_its_group_gets_no_notice() -> None:
+    network = start()
+    subscribe(network, "a2")
+    assert not notices(network.change(*host("a2"), SUSPENDED))
+
+
+class OldQuery(msgspec.Struct, array_like=True, tag=5):
+    """``ChangeQuery`` as release 0.3 has it."""
+
+    nonce: int
+    cluster: bytes = b""
+    position: int = 0
+
+
+class OldChanges(msgspec.Struct, array_like=True, tag=6):
+    """``Changes`` as release 0.3 has it."""
+
+    nonce: int
+    cluster: bytes
+    position: int
+    has_policy: bool
+    prefixes: tuple[bytes, ...] | None
+
+
+def test_a_member_that_returns_to_release_0_3_reads_the_answers_and_gets_no_more_notices() -> None:
+    network = start()
+    subscribe(network, "a1")
+    network.change(SUSPENDED)
+    [answer] = sent(network.send("a1", devices.MESSAGE + msgspec.msgpack.encode(OldQuery(7))))
+    assert extension.decode(msgspec.msgpack.Decoder(OldChanges), answer.datagram).nonce == 7
+    assert not notices(network.tick(5) + network.change(device("d10", "phone")))
+
+
+def test_a_server_of_release_0_3_reads_a_subscription_as_a_poll_and_promises_no_notice() -> None:
+    query = devices.encode(ChangeQuery(7, b"c" * 16, 9, subscribes=True, notice=2**63 - 1))
+    assert extension.decode(msgspec.msgpack.Decoder(OldQuery), query) == OldQuery(7, b"c" * 16, 9)
+    answer = devices.MESSAGE + msgspec.msgpack.encode(OldChanges(7, b"c" * 16, 9, False, ()))
+    assert devices.decode_to_gateway(answer) == Changes(7, b"c" * 16, 9, False, (), False)

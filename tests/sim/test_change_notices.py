@@ -1,0 +1,400 @@
+"""Gateways that poll only after a server's notice: how soon a right ends, and what idling costs."""
+
+from collections import Counter
+from collections.abc import Callable
+from ipaddress import IPv6Address
+
+import pytest
+from msgspec.structs import replace
+
+from support.builders.policies import policy_commands
+from support.builders.state_machine import ORIGIN, Driver
+from support.lanes import slow
+from support.sim.agents.cluster import Responder
+from support.sim.agents.device import POOL
+from support.sim.agents.lab import Lab
+from support.sim.agents.member import Member
+from support.sim.agents.network import ALWAYS, Fault
+from support.sim.agents.site import HINT_S, OTHER_RULES, WEB, Site
+from wgmap.identifiers import DEFAULT_TENANT
+from wgmap.protocol import devices
+from wgmap.protocol.devices import RENEWAL_S, ChangeQuery, Hint, decode_to_server
+from wgmap_agent.core.settings import Settings
+from wgmap_agent.gateway.core import IDLE_HINT_INTERVAL_S, MIN_HINT_INTERVAL_S
+from wgmap_agent.gateway.service import MAX_SILENCE_S
+from wgmap_agent.shared_gateway.hosted import HOSTING
+from wgmap_cluster.state import commands
+from wgmap_cluster.state.commands import Done, SetSuspended
+
+CUT_OFF_S = 2.0
+CUT_OFF_AFTER_LOSS_S = 5.0
+MAX_DATAGRAMS_PER_MINUTE = 6
+GATEWAY_MESSAGE = "ctl.data.gateway"
+REST_S = 5.0  # The polls that a start or a change causes have ended after this time.
+
+
+class QuietSite(Site):
+    """A site whose members have stopped polling, and whose servers may act as release 0.3.
+
+    Attributes:
+        received: The gateways' messages that have arrived, each with its server.
+        old: The servers that do not read a poll's last fields, and the members that do not send
+            them.
+    """
+
+    def __init__(self, policy: str = "", servers: int = 3) -> None:
+        super().__init__(policy=policy, servers=servers)
+        self.members = self.first, self.second
+        self.received: list[tuple[Responder, devices.ToServer]] = []
+        self.old = list[Responder | Member]()
+        for server in self.servers:
+            self._watch(server)
+        self.run(REST_S)
+        assert self.is_quiet()
+
+    def _watch(self, server: Responder) -> None:
+        serve = server.on_gateway_message
+
+        def record_and_serve(sender: IPv6Address, data: bytes) -> None:
+            message = decode_to_server(data)
+            self.received.append((server, message))
+            member = next(each for each in self.members if each.control_address == sender)
+            if isinstance(message, ChangeQuery) and (server in self.old or member in self.old):
+                data = devices.encode(ChangeQuery(message.nonce, message.cluster, message.position))
+            serve(sender, data)
+
+        server.on_gateway_message = record_and_serve  # type: ignore[method-assign,assignment]
+
+    def count(self, kind: type, seconds: float) -> int:
+        """Run for some time, and return how many messages of a kind the servers have got."""
+        self.received.clear()
+        self.run(seconds)
+        return sum(isinstance(message, kind) for _, message in self.received)
+
+    def is_quiet(self) -> bool:
+        """Run for five seconds, and return whether the members have sent no periodic poll."""
+        feeds = [member.gateway.client.feed for member in self.members]
+        before = [feed.periodic_polls for feed in feeds]
+        self.run(5)
+        return [feed.periodic_polls for feed in feeds] == before
+
+    def suspend(self, name: str = "") -> None:
+        """Suspend a device, by default the phone."""
+        result = self.apply(SetSuspended(name or self.phone.name, DEFAULT_TENANT, True, ORIGIN))
+        assert isinstance(result, Done)
+
+    def lacks_phone(self) -> bool:
+        return all(self.phone.key not in member.devices.peers for member in self.members)
+
+    def assert_cut_off(self, limit_s: float = CUT_OFF_S) -> None:
+        """Assert that both members drop the phone in time, and that its packets then get lost."""
+        self.wait_until(self.lacks_phone, limit_s)
+        assert not self.reaches(self.phone, self.first)
+
+    def assert_suspension_works(self) -> None:
+        assert self.reaches(self.phone, self.first)
+        self.suspend()
+        self.assert_cut_off()
+
+
+# The end of a right
+
+
+@pytest.mark.parametrize("policy", ["", *slow(OTHER_RULES)])
+@pytest.mark.parametrize("dead", [None, 0, *slow(1, 2)])
+def test_a_suspended_device_is_cut_off_although_a_server_has_just_died(
+    dead: int | None, policy: str
+) -> None:
+    site = QuietSite(policy)
+    if dead is not None:
+        site.servers[dead].die()
+    site.suspend()
+    site.assert_cut_off()
+    assert site.printer.key in site.first.devices.peers
+
+
+@pytest.mark.parametrize(("servers", "dead"), [(1, None), *slow((3, None), (3, 0), (3, 1), (3, 2))])
+def test_a_suspended_device_is_cut_off_whichever_message_is_lost(
+    servers: int, dead: int | None
+) -> None:
+    """The simulation is deterministic, so each run loses the next datagram of the same exchange."""
+    for number in range(1_000):
+        site = QuietSite(servers=servers)
+        if dead is not None:
+            site.servers[dead].die()
+        loss = Fault("ctl", skip=number)
+        site.network.faults.append(loss)
+        site.suspend()
+        site.wait_until(site.lacks_phone, CUT_OFF_AFTER_LOSS_S)
+        if loss.matched <= number:
+            break
+    assert 10 <= number < 999, "each member has a notice, and a poll and a lookup with answers"
+
+
+def test_without_notices_a_right_lasts_until_the_next_renewal() -> None:
+    """This control experiment shows that it is the notices that end a right soon."""
+    site = QuietSite()
+    for server in site.servers:
+        server.service._notifier.outboxes.ask_for_poll = lambda *_: []  # type: ignore[method-assign]
+    site.suspend()
+    site.run(CUT_OFF_AFTER_LOSS_S)
+    assert not site.lacks_phone()
+    site.assert_cut_off(RENEWAL_S)
+
+
+def test_a_new_policy_ends_a_pairs_right() -> None:
+    site = QuietSite(WEB)
+    assert site.reaches(site.phone, site.server)
+    site.change(*policy_commands(OTHER_RULES))
+    assert site.first.services(site.phone.eid, site.server.eid) == {"tcp/25"}
+
+
+@pytest.mark.parametrize("delay_s", [0.03, 0.05, *slow(0.01, 0.07, 0.09, 0.3)])
+@pytest.mark.parametrize("servers", [1, *slow(3)])
+def test_a_change_during_the_poll_for_another_one_is_not_missed(
+    delay_s: float, servers: int
+) -> None:
+    """The notice arrives after 20 ms, the poll after 40, and its answer after 60."""
+    site = QuietSite(servers=servers)
+    site.suspend(site.printer.name)
+    site.run(delay_s)
+    site.suspend()
+    site.assert_cut_off()
+
+
+def test_a_stream_of_changes_costs_each_server_two_polls_a_second_from_a_member() -> None:
+    site = QuietSite(servers=1)
+    for number in range(200):
+        site.after(0.05 * number, lambda tag=f"t{number}": site.set_peer(site.phone, tags=(tag,)))
+    assert 2 * 10 <= site.count(ChangeQuery, 10) <= 2 * 21
+
+
+def test_servers_that_lack_the_change_do_not_hide_it() -> None:
+    site = QuietSite()
+    preferred = site.first.agent.ordered_servers(site.now)[0].info
+    lagging = next(server for server in site.servers if server.info == preferred).processes[0]
+    lagging.lag()
+    site.suspend()
+    site.assert_cut_off()
+    lagging.resume()
+    site.run(REST_S)
+    assert site.lacks_phone()
+    assert site.is_quiet()
+
+
+@pytest.mark.parametrize("outage_s", [10, 50, *slow(30, 44, 70, 100)])
+def test_a_member_learns_of_a_change_as_soon_as_it_is_reachable_again(outage_s: float) -> None:
+    """Other notifications are parked after 42 s, until the agent sends something."""
+    site = QuietSite()
+    faults = [Fault(GATEWAY_MESSAGE, count=ALWAYS), Fault("ctl.data.push", count=ALWAYS)]
+    site.network.faults += faults
+    site.revoke(3)
+    site.suspend()
+    site.run(outage_s)
+    assert not site.lacks_phone()
+    site.network.faults.clear()
+    site.assert_cut_off(CUT_OFF_AFTER_LOSS_S)
+
+
+def test_a_members_own_firewall_admits_notices_and_hints() -> None:
+    site = QuietSite()
+    for member in site.members:
+        member.firewall_timeout_s = 30.0
+    site.run(25)  # The last poll is now too old for the firewall, and the next is not yet due.
+    site.phone.roam(9, "keep")
+    assert site.reaches(site.phone, site.server)
+    site.run(HINT_S)
+    assert site.second.gateway.peers[site.phone.key].endpoint == (
+        site.first.gateway.peers[site.phone.key].endpoint
+    )
+    site.assert_suspension_works()
+
+
+# Servers that fail
+
+
+@pytest.mark.parametrize("responders", [1, 2])
+@pytest.mark.parametrize("is_change_first", [False, True])
+def test_restarted_servers_report_changes(responders: int, *, is_change_first: bool) -> None:
+    site = QuietSite()
+    if is_change_first:
+        site.network.faults.append(Fault(GATEWAY_MESSAGE, count=6))  # all first notices
+        site.suspend()
+    for server in site.servers:
+        server.restart(responders)
+    if not is_change_first:
+        site.run(REST_S)
+        assert site.is_quiet()
+        site.suspend()
+    site.assert_cut_off()
+
+
+def test_a_snapshot_that_has_a_change_makes_the_members_poll() -> None:
+    site = QuietSite(servers=1)
+    [server] = site.servers
+    server.is_cut_off = True
+    site.suspend()
+    server.send_snapshot(server.processes[0])
+    site.assert_cut_off()
+
+
+@pytest.mark.parametrize("fail", [Responder.die, *slow(Responder.cut_off)])
+def test_members_stay_quiet_without_one_server(fail: Callable[[Responder], None]) -> None:
+    site = QuietSite()
+    fail(site.servers[0])
+    site.run(RENEWAL_S + 10)
+    assert len(site.first.gateway.client.feed.subscribed_servers) == 2
+    assert site.is_quiet()
+    assert site.first.gateway.client.feed.silence_s(site.now) == 0
+    site.assert_suspension_works()
+
+
+def test_a_failover_beside_a_dead_server_ends_its_polls_soon() -> None:
+    site = QuietSite()
+    site.servers[0].die()
+    site.move_address(site.second)
+    site.run(10)
+    assert site.is_quiet()
+
+
+def test_without_a_quorum_nothing_is_confirmed_and_the_silence_is_reported() -> None:
+    site = QuietSite()
+    client = site.first.gateway.client
+    lost_at = site.now
+    site.lose_quorum()
+    site.wait_until(lambda: client.feed.silence_s(site.now) > MAX_SILENCE_S, RENEWAL_S + 20)
+    assert client.confirmed_at < lost_at
+    assert site.reaches(site.phone, site.first), "an outage takes no right away"
+    site.regain_quorum()
+    site.assert_suspension_works()
+    site.run(REST_S)
+    assert client.confirmed_at > site.now - 2 * REST_S
+    assert client.feed.silence_s(site.now) == 0
+    assert site.is_quiet()
+
+
+def test_a_device_that_cannot_connect_reveals_the_silence_before_the_next_renewal() -> None:
+    site = QuietSite()
+    tablet = site.add_device(6, POOL[6])
+    site.lose_quorum()
+    tablet.up()
+    site.run(MAX_SILENCE_S + 2)
+    assert site.first.gateway.client.feed.silence_s(site.now) > MAX_SILENCE_S
+
+
+def test_after_a_restore_the_members_follow_the_new_clusters_lower_indexes() -> None:
+    site = QuietSite()
+    bootstrap, *backup = site.driver.log
+    for number in range(20):
+        site.set_peer(site.printer, tags=(f"t{number}",))
+    site.run(REST_S)
+    restored = Driver(founded=False)
+    restored.done(replace(commands.decode(bootstrap), cluster_id=b"r" * 16))
+    for command in backup:
+        restored.apply_bytes(command)
+    site.restore(restored)
+    site.run(REST_S)
+    assert site.is_quiet()
+    site.assert_suspension_works()
+
+
+# Release 0.3
+
+
+def test_members_poll_as_before_while_one_server_is_of_release_0_3() -> None:
+    site = QuietSite()
+    server = site.servers[1]
+    site.old.append(server)
+    server.restart()
+    site.run(1)
+    assert site.count(ChangeQuery, 10) >= 2 * 18
+    assert site.count(Hint, 10 * MIN_HINT_INTERVAL_S) >= 2 * 7
+    site.old.clear()
+    server.restart()
+    site.run(REST_S)
+    assert site.is_quiet()
+
+
+def test_servers_of_release_0_3_end_a_right_as_soon_as_before() -> None:
+    site = QuietSite()
+    site.old += site.servers
+    for server in site.servers:
+        server.restart()
+    site.run(REST_S)
+    site.suspend()
+    site.assert_cut_off(0.65)
+
+
+def test_a_member_of_release_0_3_gets_no_notice() -> None:
+    site = QuietSite()
+    site.old.append(site.second)
+    site.second.start()
+    site.run(REST_S)
+    notices = sum(server.service.counters["device.notice"] for server in site.servers)
+    site.assert_suspension_works()
+    later = sum(server.service.counters["device.notice"] for server in site.servers)
+    assert later - notices == len(site.servers), "they are the other member's"
+
+
+# Hints
+
+
+def test_a_standby_that_boots_learns_of_idle_devices_at_once() -> None:
+    site = QuietSite()
+    site.run(IDLE_HINT_INTERVAL_S)
+    site.drop_initiations_of_phone()
+    site.second.reboot()
+    site.run(HINT_S)
+    site.first.power_off()
+    site.move_address(site.second)
+    assert site.reaches(site.server, site.phone)
+    assert not site.answers_replay()
+
+
+@pytest.mark.parametrize("dead", [0, 1, 2])
+def test_a_hint_to_a_server_that_has_just_died_is_repeated_at_another(dead: int) -> None:
+    site = QuietSite()
+    site.run(IDLE_HINT_INTERVAL_S)
+    site.drop_initiations_of_phone()
+    site.servers[dead].die()
+    site.phone.roam(9, "cgnat")
+    assert site.reaches(site.phone, site.first)
+    site.run(HINT_S + MIN_HINT_INTERVAL_S)
+    site.move_address(site.second)
+    assert site.reaches(site.server, site.phone)
+
+
+# The load
+
+
+@pytest.mark.parametrize("servers", [1, *slow(3)])
+def test_an_idle_tenant_of_a_shared_gateway_sends_a_server_six_datagrams_a_minute(
+    servers: int,
+) -> None:
+    """This counts all that reaches a responder, and openers. WireGuard adds its own keepalives."""
+    minutes = 20
+    lab = Lab(delay=0.02, agents=0, servers=servers, settings=Settings(hosting=HOSTING))
+    lab.checks_invariants = False
+    lab.add_gateway_group()
+    holder, standby = lab.add_member(1), lab.add_member(2)
+    phone = lab.add_device(4, POOL[4])
+    holder.set_group_address(has_address=True)
+    lab.start()
+    phone.up()
+    lab.run(120)
+    openers = Counter[IPv6Address]()
+    for member in (holder, standby):
+        member.on_servers = openers.update  # type: ignore[method-assign]
+    captured = lab.network.capture()
+    lab.run(60 * minutes)
+    for server in lab.servers:
+        sent = (each.datagram for each in captured)
+        kinds = Counter(each.kind for each in sent if each.destination.address in server.addresses)
+        for wireguard_only in ("ctl.init", "ctl.response", "ctl.data"):
+            del kinds[wireguard_only]
+        total = kinds.total() + openers[server.info.control_address]
+        assert 3 * minutes < total <= MAX_DATAGRAMS_PER_MINUTE * minutes, kinds
+    assert holder.gateway.count_connected() == 1
+    assert phone.key in standby.devices.peers
+    for member in (holder, standby):
+        assert member.gateway.client.confirmed_at >= lab.now - RENEWAL_S - 1
