@@ -133,8 +133,8 @@ def _heartbeat(member: Host) -> Request:
 
 
 def _poll(member: Host, rng: random.Random) -> Request:
-    """Return the poll for changes of a gateway that is up to date with the fake replica."""
-    query = devices.ChangeQuery(rng.getrandbits(63), hosts.CLUSTER_ID, position=1)
+    """Return the poll by which a gateway that is up to date renews its subscription."""
+    query = devices.ChangeQuery(rng.getrandbits(63), hosts.CLUSTER_ID, 1, subscribes=True)
     return Request(member.control_address.packed, devices.encode(query))
 
 

@@ -221,6 +221,9 @@ def test_a_devices_byte_counters_survive_the_removal_of_its_wireguard_peer(
         expected = reported_in() + 1000 * kilobytes
         for _ in range(kilobytes):
             send(phone.netns, site.agent("a3").eids[0], data=bytes(1000))
+        wait_for_reply(phone.netns, site.agent("a3").eids[0])
+        phone.down()
+        phone.up()  # A new session is hinted at once, and the next repetition may be 45 s away.
         wait_until(lambda: reported_in() >= expected, "the gateway reports the bytes")
 
     upload(30)

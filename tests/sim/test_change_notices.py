@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from ipaddress import IPv6Address
 
 import pytest
@@ -10,6 +11,7 @@ from msgspec.structs import replace
 from support.builders.policies import policy_commands
 from support.builders.state_machine import ORIGIN, Driver
 from support.lanes import slow
+from support.sim.agents import cluster
 from support.sim.agents.cluster import Responder
 from support.sim.agents.device import POOL
 from support.sim.agents.lab import Lab
@@ -23,6 +25,7 @@ from wgmap_agent.core.settings import Settings
 from wgmap_agent.gateway.core import IDLE_HINT_INTERVAL_S, MIN_HINT_INTERVAL_S
 from wgmap_agent.gateway.service import MAX_SILENCE_S
 from wgmap_agent.shared_gateway.hosted import HOSTING
+from wgmap_cluster.responder.limits import Settings as ResponderSettings
 from wgmap_cluster.state import commands
 from wgmap_cluster.state.commands import Done, SetSuspended
 
@@ -362,6 +365,30 @@ def test_a_hint_to_a_server_that_has_just_died_is_repeated_at_another(dead: int)
     site.run(HINT_S + MIN_HINT_INTERVAL_S)
     site.move_address(site.second)
     assert site.reaches(site.server, site.phone)
+
+
+def test_hints_stay_frequent_for_servers_that_soon_regard_a_device_as_offline(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    site = QuietSite(servers=1)
+    site.run(2 * IDLE_HINT_INTERVAL_S)
+    assert site.count(Hint, 90) <= 2 * 3
+    monkeypatch.setattr(cluster, "Settings", partial(ResponderSettings, offline_after_s=16.0))
+    site.servers[0].restart()
+    assert site.count(Hint, 90) >= 2 * 15
+
+
+def test_a_device_that_was_silent_is_hinted_with_its_next_packet() -> None:
+    site = QuietSite(servers=1)
+    site.printer.down()
+    site.network.faults.append(Fault("device", source=site.phone.name, count=ALWAYS))
+    phone = site.first.gateway.peers[site.phone.key]
+    site.wait_until(lambda: phone.was_silent and phone.hint_repeats > 4, 2 * IDLE_HINT_INTERVAL_S)
+    site.network.faults.clear()
+    site.phone.app.ping(site.first.eid)
+    site.count(Hint, HINT_S)
+    hints = (message for _, message in site.received if isinstance(message, Hint))
+    assert any(hint.is_heard and hint.key == site.phone.key for hint in hints)
 
 
 # The load

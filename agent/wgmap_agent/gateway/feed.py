@@ -102,6 +102,7 @@ class Feed:
         confirmed_at: The time at which the newest answered poll was sent, or -NEVER.
         answered_at: The time of the last answer to a poll, or None.
         periodic_polls: The number of periodic polls that were answered.
+        hint_interval_s: The time within which the servers want a device's next hint.
     """
 
     def __init__(
@@ -116,6 +117,7 @@ class Feed:
         self.confirmed_at = -NEVER
         self.answered_at: float | None = None
         self.periodic_polls = 0
+        self.hint_interval_s = 0.0
         self._timers = timers
         self._schedule = schedule
         self._reader = reader
@@ -265,6 +267,7 @@ class Feed:
         subscription.is_active = changes.is_subscribed
         subscription.is_old = not changes.is_subscribed
         subscription.poll = None
+        self.hint_interval_s = changes.hint_interval_s
         self._timers.cancel(self._send_copy, server)
         renewal_s = RENEWAL_S * self._rng.uniform(1 - RENEWAL_JITTER, 1)
         if not self._timers.is_set(self._poll_server, server):  # by a notice that has come since

@@ -19,7 +19,7 @@ Under a policy, ``verdicts`` decides what each answer and notification may conta
 ``policy_recheck`` finds the agents that must be notified of a change of the rules.
 
 ``holders`` serves the heartbeats of the members of groups. ``devices`` answers gateways, which
-learn of changes from ``change_feed``.
+poll ``change_feed`` when ``notifier`` tells them of a change.
 
 ``joining`` serves hosts with an invitation, ``reports`` hosts that follow their settings, ``dns``
 name queries, ``searches`` hosts that look for the cluster, and ``reflector`` NAT probes. The

@@ -17,6 +17,7 @@ import os
 import random
 import socket
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 from wgmap.config import load
@@ -86,19 +87,14 @@ def _read_secret(descriptor: int | None) -> bytes:
 def _build_settings(config: ServerConfig, lisp_socket: socket.socket, shard: Shard) -> Settings:
     address = ipaddress.ip_address(lisp_socket.getsockname()[0])
     refresh_timeout_s = min(config.server.staleness_s, MAX_REFRESH_TIMEOUT_S)
+    settings = Settings(
+        address, refresh_timeout_s, shard=shard, offline_after_s=config.server.offline_after_s
+    )
     if config.control.insecure_listen:
         # Without control tunnels a source address proves nothing, so any host could use up a
         # peer's budget. The replica still limits its own work, and load generators need no limit.
-        return Settings(
-            address,
-            refresh_timeout_s,
-            requests=None,
-            registers=None,
-            fan_out=None,
-            tenant_time=1.0,
-            shard=shard,
-        )
-    return Settings(address, refresh_timeout_s, relay=relay_key(config), shard=shard)
+        return replace(settings, requests=None, registers=None, fan_out=None, tenant_time=1.0)
+    return replace(settings, relay=relay_key(config))
 
 
 async def _run(

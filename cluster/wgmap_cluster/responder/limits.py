@@ -59,6 +59,7 @@ class Settings:
         relay: This server's control key, from which relay addresses are derived. None if the
             server does not relay.
         shard: The tenants that this responder serves.
+        offline_after_s: The time without a hint after which a device is offline.
     """
 
     address: IPAddress
@@ -74,6 +75,7 @@ class Settings:
     notification_batch: int = 4
     relay: PublicKey | None = None
     shard: Shard = ALL_TENANTS
+    offline_after_s: float = 120.0
 
 
 class Budget:

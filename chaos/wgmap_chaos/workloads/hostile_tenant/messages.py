@@ -169,7 +169,7 @@ def _pair_query(ends: Ends) -> bytes:
 
 
 def _change_query(_: Ends) -> bytes:
-    return devices.encode(devices.ChangeQuery(next(_SERIALS)))
+    return devices.encode(devices.ChangeQuery(next(_SERIALS), subscribes=True))
 
 
 def _hint(ends: Ends) -> bytes:
