@@ -4,6 +4,7 @@ from collections import Counter
 from collections.abc import Callable
 from functools import partial
 from ipaddress import IPv6Address
+from unittest.mock import patch
 
 import pytest
 from msgspec.structs import replace
@@ -66,7 +67,7 @@ class QuietSite(Site):
                 data = devices.encode(ChangeQuery(message.nonce, message.cluster, message.position))
             serve(sender, data)
 
-        server.on_gateway_message = record_and_serve  # type: ignore[method-assign,assignment]
+        server.on_gateway_message = record_and_serve  # type: ignore[method-assign]
 
     def count(self, kind: type, seconds: float) -> int:
         """Run for some time, and return how many messages of a kind the servers have got."""
@@ -168,7 +169,7 @@ def test_a_change_during_the_poll_for_another_one_is_not_missed(
 def test_a_stream_of_changes_costs_each_server_two_polls_a_second_from_a_member() -> None:
     site = QuietSite(servers=1)
     for number in range(200):
-        site.after(0.05 * number, lambda tag=f"t{number}": site.set_peer(site.phone, tags=(tag,)))
+        site.after(0.05 * number, partial(site.set_peer, site.phone, tags=(f"t{number}",)))
     assert 2 * 10 <= site.count(ChangeQuery, 10) <= 2 * 21
 
 
@@ -409,11 +410,10 @@ def test_an_idle_tenant_of_a_shared_gateway_sends_a_server_six_datagrams_a_minut
     lab.start()
     phone.up()
     lab.run(120)
-    openers = Counter[IPv6Address]()
-    for member in (holder, standby):
-        member.on_servers = openers.update  # type: ignore[method-assign]
     captured = lab.network.capture()
-    lab.run(60 * minutes)
+    with patch.object(Member, "on_servers", autospec=True, side_effect=Member.on_servers) as calls:
+        lab.run(60 * minutes)
+    openers = Counter(server for call in calls.call_args_list for server in call.args[1])
     for server in lab.servers:
         sent = (each.datagram for each in captured)
         kinds = Counter(each.kind for each in sent if each.destination.address in server.addresses)
