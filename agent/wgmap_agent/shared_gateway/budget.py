@@ -14,10 +14,10 @@ from wgmap_agent.shared_gateway import tenant_bounds
 _MB = 1 << 20
 _PROCESS_BYTES = 96 * _MB  # Python and the modules
 _PROCESS_TASKS = 16
-_PROCESS_DESCRIPTORS = 1024
+_PROCESS_DESCRIPTORS = 4096  # Each dnsmasq inherits the limit, and has a socket for each query.
 # What a tenant's dnsmasq and, if the kernel has no WireGuard, its three wireguard-go add:
 _PROGRAM_BYTES = 32 * _MB
-_PROGRAM_TASKS = 128  # dnsmasq forks for TCP, and Go starts threads by the number of cores.
+_PROGRAM_TASKS = 512  # dnsmasq forks for TCP, and Go starts threads by the number of cores.
 _PROGRAM_LOG_LINES = 100  # a minute
 # Python uses one core at most. The rest is for the kernel's and the programs' work.
 _CPU_PERCENT = 140
