@@ -15,19 +15,19 @@ from wgmap.daemon import log
 from wgmap.protocol.shared_gateways import MAX_PROBLEM
 from wgmap_agent.core.control.holding import SPLIT_FIX
 from wgmap_agent.core.hosting import Hosting
-from wgmap_agent.core.problems import Note
+from wgmap_agent.core.problems import Note, Problem
 from wgmap_agent.daemon import serving
 from wgmap_agent.daemon.service import Service
 from wgmap_agent.shared_gateway import notes, tenant_bounds
 
-NOTES_INTERVAL_S = 10.0
+NOTES_INTERVAL_S = 30.0  # The kernel keeps its sample of a dropped packet for a minute.
 HOSTING = Hosting(
     machine_decides_role=True,
     audit_slowdown=60.0,  # A tenant's namespace has no other program.
     # A tunnel's silence is dated to the dump before it. With WireGuard's 10 s for an answer, this
     # must stay below ``Settings.lost_s``.
     quiet_poll_s=4.0,
-    health_interval_s=NOTES_INTERVAL_S,
+    health_interval_s=10.0,
     has_other_firewall=False,
     max_grant_bytes=tenant_bounds.MAX_GRANT_BYTES,
 )
@@ -50,9 +50,10 @@ async def serve(service: Service, name: str, on_health: Callable[[Health], None]
 
     Raises ConfigError or ConflictError. Any other exception is a bug; a new ``Service`` may follow.
     """
-    source = log.source_of_thread(name)
+    source = log.Source(name)
+    source.attach()
     # The executor's threads are started from this one, so they inherit its namespaces.
-    executor = ThreadPoolExecutor(tenant_bounds.EXECUTOR_THREADS, initializer=source.attach)
+    executor = ThreadPoolExecutor(tenant_bounds.EXECUTOR_THREADS, name, initializer=source.attach)
     asyncio.get_running_loop().set_default_executor(executor)
     reporter = HealthReporter(service, on_health)
     await serving.serve(service, partial(service.run_housekeeping, reporter.check))
@@ -62,21 +63,25 @@ class HealthReporter:
     """Reports a service's health when it changes.
 
     The complaint is cheap. The notes need a whole status and the kernel's samples of dropped
-    packets, so they are read only with a new complaint, and every NOTES_INTERVAL_S.
+    packets. So they are read only when the complaint or a problem is new, and otherwise every
+    NOTES_INTERVAL_S.
     """
 
     def __init__(self, service: Service, on_health: Callable[[Health], None]) -> None:
         self._service = service
         self._on_health = on_health
         self._reported: Health | None = None
+        self._causes: tuple[str, ...] = ()  # the complaint and the problems at the last reading
         self._next_notes_at = 0.0
 
     def check(self) -> None:
         """Look at the service, and call ``on_health`` if its health differs from the last one."""
-        complaint = self._complaint()
-        is_known = self._reported is not None and complaint == self._reported.complaint
-        if is_known and now() < self._next_notes_at:
+        own_problems = self._service.problems.all(now())
+        complaint = self._complaint(own_problems)
+        causes = complaint, *(problem.what for problem in own_problems)
+        if causes == self._causes and now() < self._next_notes_at:
             return
+        self._causes = causes
         self._next_notes_at = now() + NOTES_INTERVAL_S
         status = self._service.status()
         problems = [Note(problem.what, problem.fix) for problem in status.problems]
@@ -85,8 +90,7 @@ class HealthReporter:
             self._reported = health
             self._on_health(health)
 
-    def _complaint(self) -> str:
-        problems = self._service.problems.all(now())
+    def _complaint(self, problems: tuple[Problem, ...]) -> str:
         if not self._service.is_registered:
             text = "its agent is not registered"
         elif self._service.gateway.runner is None:

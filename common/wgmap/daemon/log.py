@@ -36,7 +36,7 @@ class Source:
     """
 
     def __init__(self, tenant: str) -> None:
-        self.tenant = tenant
+        self._tenant = tenant
         self._limit = RateLimiter(SOURCE_RATE)
         self._suppressed = 0
 
@@ -49,20 +49,11 @@ class Source:
         if not self._limit.allows(None, now()):
             self._suppressed += 1
             return None
-        values: dict[str, Any] = {"tenant": self.tenant}
+        values: dict[str, Any] = {"tenant": self._tenant}
         if self._suppressed:
             values["suppressed_lines"] = self._suppressed
             self._suppressed = 0
         return render("", values)
-
-
-def source_of_thread(tenant: str) -> Source:
-    """Attach the calling thread to a tenant. If it had that tenant before, the quota goes on."""
-    source: Source | None = getattr(_thread, "source", None)
-    if source is None or source.tenant != tenant:
-        source = Source(tenant)
-        source.attach()
-    return source
 
 
 def _label(record: logging.LogRecord) -> bool:

@@ -80,6 +80,26 @@ async def test_an_idle_connection_is_closed(
     assert queries == []
 
 
+async def test_a_client_that_never_reads_holds_little_of_the_kernel_s_memory(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    taken = asyncio.get_running_loop().create_future()
+
+    async def fill(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(bytes(1 << 20))
+        taken.set_result((1 << 20) - writer.transport.get_write_buffer_size())
+
+    listener = Listener(LISTEN, PORT, AsyncMock())
+    monkeypatch.setattr(listener, "_serve_connection", fill)
+    await listener.open()
+    with socket.socket() as client:
+        client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1)
+        client.connect((str(LISTEN), PORT))
+        # Linux doubles the size, and may exceed it by one segment.
+        assert await taken <= 3 * dns_listener.TCP_BUFFER_BYTES
+    await listener.close()
+
+
 async def test_a_further_connection_evicts_the_oldest_and_udp_goes_on(
     queries: list[Message], monkeypatch: pytest.MonkeyPatch
 ) -> None:

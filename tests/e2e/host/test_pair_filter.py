@@ -32,10 +32,11 @@ from wgmap.net.nftables import nftsets
 from wgmap.protocol.devices import Device, Hinted, SiteEndpoint
 from wgmap.protocol.grants import EVERYTHING
 from wgmap.wg.keys import PublicKey
+from wgmap_agent.core.grant_memory import chain_bytes
 from wgmap_agent.core.packet import with_checksum
 from wgmap_agent.core.problems import Problems
 from wgmap_agent.core.schedule import Timers
-from wgmap_agent.gateway import pair_filter, pairs
+from wgmap_agent.gateway import pair_filter, pair_tables, pairs
 from wgmap_agent.gateway.feed import ChangeSet
 from wgmap_agent.gateway.pair_filter import PairFilter, layout_of
 from wgmap_agent.gateway.pair_tables import MAX_UNUSED_CHAINS, PairTables
@@ -660,6 +661,22 @@ def test_the_tables_hold_many_pairs_and_drop_unused_chains(site: Site) -> None:
         assert tables.is_intact()
         listing = site.nft("--terse", "list table inet", name)
         assert listing.count("chain grants") <= MAX_UNUSED_CHAINS + 10
+
+
+def test_a_few_unused_chains_are_dropped_if_they_are_large(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pair_tables, "MAX_UNUSED_BYTES", 3 * chain_bytes("udp/1 udp/999"))
+    site.agent.stop()
+    name = pairs_map(site)[1]
+    with site.gateway.namespace.entered():
+        tables = PairTables(name, layout_of(site.interface, OVERLAY, POOLS))
+    with closing(tables):
+        tables.write({})
+        pair = Pair(bytes(4), bytes(4))
+        for port in range(1, 20):
+            tables.update({pair: f"udp/{port} udp/999"}, [pair])
+        assert site.nft("--terse", "list table inet", name).count("chain grants") <= 4
 
 
 def test_a_grant_for_a_network_opens_no_address_of_the_gateway(site: Site) -> None:

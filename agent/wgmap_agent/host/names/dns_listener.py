@@ -59,6 +59,7 @@ MAX_CONNECTIONS = 32  # over TCP; a further one evicts the oldest
 IDLE_TIMEOUT_S = 10.0  # for the next query of a connection (RFC 7766, section 6.2.3)
 # For each direction of a connection. Linux would allow megabytes to a client that never reads.
 TCP_BUFFER_BYTES = 16 << 10
+UNSENT_TIMEOUT_MS = 10_000  # Then a connection whose client takes no data is dropped.
 BATCH_SIZE = 1  # queries per iteration of the event loop: each delays packets by 0.3 ms
 CONTAINER_MARK = 0x77676E73  # of packets from containers; arbitrary, and set after all routing
 LENGTH_BYTES = 2  # before each message over TCP (RFC 1035, section 4.2.2)
@@ -316,7 +317,7 @@ def _limit_buffers(listener: socket.socket) -> None:
     """Bound the memory of a listener's connections, and the time for which closed ones keep it."""
     listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, TCP_BUFFER_BYTES)
     listener.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, TCP_BUFFER_BYTES)
-    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(IDLE_TIMEOUT_S * 1000))
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, UNSENT_TIMEOUT_MS)
 
 
 def _open_raw_sender(stack: AsyncExitStack) -> socket.socket:

@@ -7,7 +7,8 @@ import pytest
 
 from wgmap.net.nftables.text_rules import NFT_TIMEOUTS_S
 from wgmap_agent.cli import join
-from wgmap_agent.daemon.service import MAX_SLOW_START_S, SLOW_NFT
+from wgmap_agent.daemon.notifier import MAX_SLOW_START_S
+from wgmap_agent.daemon.service import SLOW_NFT
 from wgmap_agent.host import control_client
 
 UNITS = Path(__file__).parents[4] / "deploy/debian/wgmap-agent/usr/lib/systemd/system"

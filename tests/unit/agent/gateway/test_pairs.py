@@ -8,6 +8,7 @@ import pytest
 from support.builders.gateway_server import GROUP, GatewayServer, device, host
 from wgmap.addresses import IPAddress
 from wgmap.protocol.devices import Hinted, SiteEndpoint
+from wgmap_agent.core.grant_memory import chain_bytes
 from wgmap_agent.core.schedule import Timers
 from wgmap_agent.gateway import pairs as limits
 from wgmap_agent.gateway.feed import POLL_INTERVAL_S, ChangeSet
@@ -296,3 +297,19 @@ def test_a_full_cache_evicts_address_pairs_of_the_sender_that_has_the_most(
     assert len(gateway.kernel) <= 21
     gateway.learn(TABLET, *map(numbered, range(5)))
     assert sum(each.source == pair(TABLET).source for each in gateway.kernel) == 6
+
+
+def test_pairs_with_distinct_grants_are_evicted_beyond_the_quota_of_memory(
+    gateway: Gateway,
+) -> None:
+    gateway.pairs.max_grant_bytes = 10 * chain_bytes("tcp/22")
+    gateway.allow("tablet", "host", "tcp/22")
+    gateway.learn(TABLET, HOST)
+    for number in range(1, 30):
+        gateway.allow("phone", f"host {numbered(number)}/32", f"tcp/{number}")
+        gateway.learn(PHONE, numbered(number))
+        assert gateway.kernel[pair(PHONE, numbered(number))] == f"tcp/{number}"
+        assert len(set(gateway.kernel.values())) <= 10
+    assert pair(TABLET, HOST) in gateway.kernel
+    gateway.pairs.clear()
+    assert gateway.pairs.memory.bytes == 0

@@ -1,6 +1,7 @@
 """The shape of log lines: one line each, nothing secret, whatever the values are."""
 
 import io
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -66,3 +67,33 @@ def test_debug_events_are_logged_only_when_verbose_and_long_values_are_truncated
 
 def test_control_characters_in_an_event_stay_on_one_line() -> None:
     assert log.render("bad\nevent\x1b[0m", {}) == "bad\\nevent\\u001b[0m"
+
+
+def test_a_tenant_s_lines_carry_its_name_and_leave_the_others_their_quota(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(log, "now", lambda: 0.0)
+    stream = io.StringIO()
+    log.setup("wgmap-worker", stream=stream)
+    logger = log.Logger("agent")
+
+    sources = {tenant: log.Source(tenant) for tenant in ("evil", "acme")}
+
+    def start(tenant: str, count: int) -> None:
+        sources[tenant].attach()
+        for _ in range(count):
+            logger.info("event")
+
+    with ThreadPoolExecutor(1) as evil, ThreadPoolExecutor(1) as acme:
+        evil.submit(start, "evil", 150).result()
+        acme.submit(start, "evil", 150).result()  # All of a tenant's threads share its quota.
+        acme.submit(start, "acme", 1).result()
+        logger.info("event")
+        monkeypatch.setattr(log, "now", lambda: 60.0)
+        evil.submit(start, "evil", 1).result()
+    assert [line.partition("agent: ")[2] for line in lines(stream)] == [
+        *["event tenant=evil"] * 200,
+        "event tenant=acme",
+        "event",
+        "event tenant=evil suppressed_lines=100",
+    ]

@@ -6,6 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from support.netns import netbed
 from wgmap.net.nftables.text_rules import NFT_TIMEOUTS_S, NftUnfinishedError, Rules, is_nft_overdue
 
 
@@ -40,6 +41,26 @@ def test_a_slow_nft_runs_again_with_more_time(
     run_nft()
     assert nft.was_overdue == was_overdue
     assert not is_nft_overdue()
+
+
+@pytest.mark.netns
+def test_a_slow_nft_is_not_overdue_in_another_network_namespace(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Its tenant would otherwise close its tunnels, and disconnect its devices."""
+    nft = SlowNft(4)
+    elsewhere = list[bool]()
+
+    def run(argv: list[str], **options: Any) -> subprocess.CompletedProcess[str]:
+        with other.entered():
+            elsewhere.append(is_nft_overdue())
+        return nft(argv, **options)
+
+    with netbed("od") as bed, monkeypatch.context() as patch:
+        other = bed.namespace("other")
+        patch.setattr(subprocess, "run", run)
+        run_nft()
+    assert (nft.was_overdue, elsewhere) == ([False, True], [False, False])
 
 
 def test_an_nft_that_hangs_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:

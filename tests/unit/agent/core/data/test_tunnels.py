@@ -16,7 +16,8 @@ from wgmap.identifiers import NO_PEER_ID, PeerId
 from wgmap_agent.core.context import Context
 from wgmap_agent.core.data.access import AccessList
 from wgmap_agent.core.data.tunnel import Event, Phase, Tunnel
-from wgmap_agent.core.data.tunnels import MAX_PREFIXES, Tunnels, is_newer
+from wgmap_agent.core.data.tunnels import MAX_PREFIXES, OVER_QUOTA, Tunnels, is_newer
+from wgmap_agent.core.grant_memory import chain_bytes
 from wgmap_agent.core.settings import Settings
 from wgmap_agent.core.types import Attachment, Kind, Mapping, Saved, Withdrawal
 
@@ -327,3 +328,24 @@ def test_a_peer_has_one_owner_number_at_an_exit_node_for_all_its_registrations()
     parts = mapping(ONE, {"10.66.2.0/25": 1, "10.66.2.200/32": 1})
     assert numbers_after(replace(parts, key=THIRD)) == whole
     assert numbers_after(mapping(OTHER, {"10.66.3.0/24": 1})) != whole
+
+
+def test_a_peer_whose_grants_exceed_the_quota_of_memory_gets_no_rights() -> None:
+    context = Context(Settings(), random.Random(1), EPOCH)
+    access = AccessList(Saved(), max_bytes=1.5 * chain_bytes("tcp/22 tcp/80"))
+    table = Tunnels(context, HOST, Attachment(), access, lambda: False)
+
+    def grant(key: object, prefix: str, text: str) -> str:
+        granted = replace(mapping(key, {prefix: 1}), grants={net(prefix): text})
+        table.apply_mapping(0.0, granted, may_create=True, overrides=True)
+        return access.grants[net(prefix)]
+
+    assert grant(ONE, "10.66.2.1/32", "tcp/22 tcp/80") == "tcp/22 tcp/80"
+    assert grant(OTHER, "10.66.2.2/32", "tcp/22 tcp/80") == "tcp/22 tcp/80"  # They share a chain.
+    assert not context.problems.all(0.0)
+    assert grant(THIRD, "10.66.2.3/32", "tcp/22 tcp/81") == ""
+    assert [problem.what for problem in context.problems.all(0.0)] == [OVER_QUOTA]
+    for tunnel in table.all()[:2]:
+        table.on(Event.WITHDRAWN, 0.0, tunnel)
+    assert access.memory.bytes == 0
+    assert grant(THIRD, "10.66.2.3/32", "tcp/22 tcp/81") == "tcp/22 tcp/81"

@@ -1,0 +1,48 @@
+"""When a hosted gateway dumps its WireGuard: seldom, unless something is going on."""
+
+import asyncio
+from collections import Counter
+from unittest.mock import Mock
+
+import pytest
+
+from support.waiting import TIMEOUT_S
+from wgmap.wg.keys import PrivateKey
+from wgmap_agent.gateway import runner as module
+from wgmap_agent.gateway.runner import BUSY_S, Runner
+from wgmap_agent.host.pace import Pace
+from wgmap_agent.shared_gateway.hosted import HOSTING
+
+
+@pytest.fixture
+def runner(monkeypatch: pytest.MonkeyPatch) -> Runner:
+    monkeypatch.setattr(module, "now", lambda: 100.0)
+    made = Runner(Mock(), PrivateKey.generate(), Mock(), Counter(), Mock(), hosting=HOSTING)
+    made.core = Mock(bound=None)
+    return made
+
+
+def test_data_makes_the_scans_frequent_for_a_while_but_keepalives_do_not(
+    runner: Runner, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def pause_after(received: int) -> float:
+        runner._follow_traffic(Mock(peers={1: Mock(rx_bytes=received, tx_bytes=0)}))
+        return runner._longest_scan_pause_s()
+
+    assert pause_after(32) == HOSTING.quiet_poll_s
+    assert pause_after(32 + 128) == 0
+    monkeypatch.setattr(module, "now", lambda: 100.0 + BUSY_S)
+    assert pause_after(32 + 128 + 32) == HOSTING.quiet_poll_s
+
+
+def test_a_quiet_gateway_scans_when_the_rights_of_its_devices_expire(runner: Runner) -> None:
+    runner.core.bound = Mock(confirmed_at=42.0, max_age_s=60.0)
+    assert runner._longest_scan_pause_s() == 2.0
+
+
+async def test_an_event_ends_one_long_pause() -> None:
+    pace = Pace()
+    pace.hasten()
+    await asyncio.wait_for(pace.wait(0.0, 10 * TIMEOUT_S), TIMEOUT_S)
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(pace.wait(0.0, 10 * TIMEOUT_S), 0.01)
