@@ -3,12 +3,14 @@
 ``UsageSchedule`` says when a running counter is due. A counter *ends* when its tenant leaves the
 machine, or when another program flushes nftables. Its last value then exists only here, and is due
 at once. A report has one epoch for each tenant, so a tenant's epochs are sent in their order.
+Counters beyond MAX_COUNTERS stay due for the next report.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from itertools import islice
 from typing import TypeAlias
 
-from wgmap.protocol.shared_gateways import TenantBytes
+from wgmap.protocol.shared_gateways import MAX_COUNTERS, TenantBytes
 from wgmap.protocol.usage_schedule import UsageSchedule
 from wgmap_agent.shared_gateway.machine_rules import COUNTERS
 
@@ -50,16 +52,21 @@ class GatewayUsage:
 
     def ended(self) -> dict[str, TenantBytes]:
         """Return each tenant's oldest ended counters that the servers have not confirmed."""
-        return {tenant: epochs[0] for tenant, epochs in self._ended.items()}
+        return {tenant: epochs[0] for tenant, epochs in islice(self._ended.items(), MAX_COUNTERS)}
 
     def due(self, now: float, *, is_large: bool) -> dict[str, TenantBytes]:
         """Return the counters for the report that follows a sample."""
-        tenants = self._schedule.due(now, is_large=is_large)
-        return {tenant: self._running[tenant] for tenant in tenants} | self.ended()
+        return self._after_ended(self._schedule.due(now, is_large=is_large))
 
     def remaining(self) -> dict[str, TenantBytes]:
         """Return the counters for the next report of a stopping machine; none once all are sent."""
-        return {tenant: self._running[tenant] for tenant in self._schedule.waiting()} | self.ended()
+        return self._after_ended(self._schedule.waiting())
+
+    def _after_ended(self, tenants: Iterable[str]) -> dict[str, TenantBytes]:
+        """Return the ended counters, and as many running ones of ``tenants`` as fit a report."""
+        ended = self.ended()
+        fitting = islice((each for each in tenants if each not in ended), MAX_COUNTERS - len(ended))
+        return {tenant: self._running[tenant] for tenant in fitting} | ended
 
     def on_reported(self, counters: Counters) -> None:
         """Record that the servers have confirmed a report with these counters."""

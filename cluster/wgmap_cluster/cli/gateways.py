@@ -37,7 +37,8 @@ limit_option = click.option(
     "--max-tenants",
     type=int,
     metavar="N",
-    help="Maximum number of tenants: initially 250, at most 1,000.",
+    help="Maximum number of tenants: initially 250, at most 5,000. More than 1,000 need"
+    " release 0.4 on all servers and both machines.",
 )
 
 

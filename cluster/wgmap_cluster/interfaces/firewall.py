@@ -49,8 +49,10 @@ THROTTLED_HOST_RATE = 1000
 THROTTLED_GATEWAYS_RATE = 1500  # Its gateways have a separate limit, to learn of revocations.
 THROTTLED_INVITATIONS_RATE = 400  # So do its invitations, whose tunnels outlive their expiry.
 THROTTLE_S = 600
-# NAT probes and searches of one source. The responder answers fewer.
+# NAT probes and searches of one source. The responder answers fewer. After an outage the thousands
+# of agents of a shared gateway all search, which must not use up the rate of their probes.
 RAW_SOURCE_RATE = PacketRate(per_s=600, burst=2200)
+SEARCH_SOURCE_RATE = PacketRate(per_s=100, burst=300)
 SECOND_PORT_FLOWS = 1024  # to ``also_port``, from one IPv4 address or IPv6 /48
 ALL_SECOND_PORT_FLOWS = 131_072  # half of the kernel's usual conntrack table
 _HTTPS_PORT = 443
@@ -322,10 +324,16 @@ def _raw_chain(control: ControlSection) -> str:
 
     Otherwise one source could fill the buffers of the raw sockets that receive these messages.
     """
-    is_raw = f"udp dport {control.port} @th,64,8 {{ {nat_probe.PROBE}, {search.QUERY} }}"
+    kinds = (
+        ("raw_sources", nat_probe.PROBE, RAW_SOURCE_RATE),
+        ("search_sources", search.QUERY, SEARCH_SOURCE_RATE),
+    )
     meters = Meters()
-    limits = meters.limit("raw_sources", addresses(CUSTOMER_PREFIX), each=RAW_SOURCE_RATE)
-    rules = (f"{is_raw} {limit}" for limit in limits)
+    rules = [
+        f"udp dport {control.port} @th,64,8 {message_type} {limit}"
+        for name, message_type, rate in kinds
+        for limit in meters.limit(name, addresses(CUSTOMER_PREFIX), each=rate)
+    ]
     return meters.declarations() + base_chain(
         "raw_messages",
         "input",

@@ -44,6 +44,7 @@ REPORT_INTERVAL_S = SAMPLE_S  # A machine also reports soon after each change.
 SILENCE_S = 120.0  # without a report; then the machine counts as gone
 SIGNED_GROUP = "shared-gateway"  # its name in a signed tenant, where no server chooses names
 MAX_PROBLEM = 120  # characters; the servers cut off the rest
+MAX_COUNTERS = 2000  # tenants in one report, which then fits the bytes that the API takes
 
 Slot = Annotated[int, Meta(ge=0, lt=SLOTS)]
 LowSlot = Annotated[int, Meta(ge=0, lt=LOW_SLOTS)]
@@ -183,7 +184,7 @@ class SeatReport(Struct, frozen=True, forbid_unknown_fields=True):
     """A shared gateway machine's periodic report of traffic and problems, keyed by tenant ID."""
 
     problems: Annotated[dict[str, str], Meta(max_length=SLOTS)] = {}  # why one is not served
-    counters: Annotated[dict[str, TenantBytes], Meta(max_length=2 * SLOTS)] = {}
+    counters: Annotated[dict[str, TenantBytes], Meta(max_length=MAX_COUNTERS)] = {}
     slots: OccupiedSlots = ()  # of the tenants that it has; it has disconnected all others
     has_address: bool = False  # the floating one, which makes it the active machine
 

@@ -13,6 +13,7 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import partial
 from ipaddress import IPv6Address
 
 import pytest
@@ -339,9 +340,9 @@ async def test_nat_probes_and_server_searches_are_rate_limited_per_source(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     burst = 5
-    monkeypatch.setattr(
-        "wgmap_cluster.interfaces.firewall.RAW_SOURCE_RATE", PacketRate(per_s=1, burst=burst)
-    )
+    for name in ("RAW_SOURCE_RATE", "SEARCH_SOURCE_RATE"):
+        rate = PacketRate(per_s=1, burst=burst)
+        monkeypatch.setattr(f"wgmap_cluster.interfaces.firewall.{name}", rate)
     firewall = await site.firewall(ControlSection(port=DATA_PORT))
     site.server.ip("link", "set", "lo", "up")
     for address in ("2001:db8::1", "2001:db8:0:ff::1", "2001:db8:0:100::1"):
@@ -354,15 +355,14 @@ async def test_nat_probes_and_server_searches_are_rate_limited_per_source(
         with udp(site.server, other, DATA_PORT) as port:
             for flooder in flooders:
                 with udp(site.server, flooder) as sender:
-                    for kind in (nat_probe.PROBE, search.QUERY) * 50:
+                    for kind in [search.QUERY] * 50 + [nat_probe.PROBE] * 50:
                         sender.sendto(bytes([kind]), port.getsockname())
             last = bytes([nat_probe.PROBE, 1])
             port.sendto(last, port.getsockname())
             port.settimeout(TIMEOUT_S)
-            arrived = 0
-            while port.recv(100) != last:
-                arrived += 1
-        assert arrived <= burst + 1 + time.monotonic() - began
+            arrived = list(iter(partial(port.recv, 100), last))
+        for kind in (search.QUERY, nat_probe.PROBE):  # Neither uses up the rate of the other.
+            assert burst <= arrived.count(bytes([kind])) <= burst + 1 + time.monotonic() - began
     firewall.close()
 
 

@@ -24,6 +24,7 @@ from wgmap.protocol import trust
 from wgmap.protocol.shared_gateways import (
     LOW_SLOTS,
     MACHINE_VERSION,
+    MAX_PROBLEM,
     SEATS,
     SILENCE_S,
     SLOTS,
@@ -40,6 +41,7 @@ from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_agent.host.store import CONTROL_KEY, TRUST
 from wgmap_agent.shared_gateway import files
 from wgmap_agent.shared_gateway.api import Api
+from wgmap_agent.shared_gateway.usage import GatewayUsage
 from wgmap_cluster.admin import metrics
 from wgmap_cluster.admin.api import tenants
 from wgmap_cluster.admin.api.fields import format_key
@@ -566,18 +568,25 @@ async def test_the_largest_status_report_of_a_full_gateway_fits_into_the_raft_lo
     state = isp.state
     state.put(replace(state.cluster, last_peer=PeerNumber(1 << 31)))  # Such numbers take 5 bytes.
     await isp.fill(SLOTS)
-    problems = {name: name * 100 for name in await isp.listed()}
-    assert (await isp.report(1, **problems))[0] == 200
-    assert [labels["reason"] for labels in isp.series("tenant_not_served")] == ["failed"] * SLOTS
+    ids = [each.id for each in (await isp.listed()).values()]
+    problems = {each: (each * 8)[:MAX_PROBLEM] for each in ids}
+    # A stopping machine sends all counters, here soon after its start has sent them too.
+    usage = GatewayUsage()
+    for size in (1 << 33, 1 << 34):
+        usage.on_sample(0.0, dict.fromkeys(ids, TenantBytes("0123456789abcdef", *[size] * 6)))
+        while counters := usage.remaining():
+            report = SeatReport(problems, counters, tuple(range(SLOTS)), has_address=True)
+            assert (await isp.post(1, report))[0] == 200
+            usage.on_reported(counters)
+    assert {totals_of(state, number).gateway_in for number in state.slots_of("edge").values()} == {
+        1 << 34
+    }
+    faults = isp.opened.cluster.api.gateway_health()["edge"].faults()
+    assert [fault.cause for fault in faults.values()] == ["failed"] * SLOTS
+    reasons = [labels["reason"] for labels in isp.series("tenant_not_served")]
+    assert reasons == ["failed"] * metrics.MAX_TROUBLED_TENANTS
     assert len(await isp.warnings()) <= 10
     assert state.seats[1, b"edge"].occupied() == set(range(SLOTS))
-
-    # A stopping machine sends all counters, soon after a start has sent them too.
-    for size in (1 << 33, 1 << 34):
-        counted = TenantBytes("0123456789abcdef", *[size] * 6)
-        counters = dict.fromkeys((each.id for each in (await isp.listed()).values()), counted)
-        assert (await isp.post(2, SeatReport(counters=counters)))[0] == 200
-    assert totals_of(state, TenantId(SLOTS)).gateway_in == 1 << 34
 
 
 async def test_no_report_writes_what_release_0_3_cannot_read_until_a_limit_is_raised(
