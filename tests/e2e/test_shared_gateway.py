@@ -1,6 +1,7 @@
 """Three tenants with the same addresses on one pair of machines, from the set-up to a deletion.
 
 Each has a phone and a host. ``acme`` and ``evil`` have the exit, and ``acme`` is signed.
+So ``acme`` has a worker of its own, and the other two share one.
 The tests share one lab.
 """
 
@@ -33,12 +34,12 @@ from wgmap.clock import now
 from wgmap.protocol import trust
 from wgmap.protocol.shared_gateways import derive_keys
 from wgmap.wg.keys import PrivateKey, PublicKey
-from wgmap_agent.shared_gateway import neighbours
+from wgmap_agent.shared_gateway import messages, neighbours
 from wgmap_agent.shared_gateway.addresses import HARDWARE_ADDRESS, link_of
-from wgmap_agent.shared_gateway.core import Version
-from wgmap_agent.shared_gateway.health import SPLIT_BRAIN
+from wgmap_agent.shared_gateway.hosted import SPLIT_BRAIN
+from wgmap_agent.shared_gateway.list_copy import JOURNAL_FILE, LIST_FILE
 from wgmap_agent.shared_gateway.machine_rules import COUNTERS
-from wgmap_agent.shared_gateway.supervisor import LIST_FILE
+from wgmap_agent.shared_gateway.workers import NO_ANSWER
 from wgmap_chaos.lab import observation, shell
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.gateways import PUBLIC_NAME
@@ -199,6 +200,11 @@ def arrives(source: Namespace, target: Namespace, address: object) -> bool:
     return False
 
 
+def is_holder(machine: Machine, tenant: str) -> bool:
+    status = wait_until(lambda: observation.agent_status(machine.socket(tenant)), machine.describe)
+    return bool(status["group"]["holds"])
+
+
 def wait_for_new_agent(machine: Machine, tenant: str, old_pid: int | None) -> None:
     def is_active() -> bool:
         status = observation.agent_status(machine.socket(tenant)) or {}
@@ -206,6 +212,11 @@ def wait_for_new_agent(machine: Machine, tenant: str, old_pid: int | None) -> No
 
     wait_until(lambda: machine.pid(tenant) not in (None, old_pid), machine.describe)
     wait_until(is_active, machine.describe)
+
+
+def resolver_pids(machine: Machine) -> dict[str, int | None]:
+    """Return the process ID of each tenant's dnsmasq, which changes with its files or its slot."""
+    return {tenant: machine.pid(tenant, "resolver") for tenant in TENANTS}
 
 
 def show_tenants(machine: Machine) -> tuple[int, str]:
@@ -293,7 +304,6 @@ def test_a_tenant_has_only_its_own_files_and_processes(gateway: SharedGateway) -
     allowed = [
         "cat /run/tenant/gateway.key",
         "touch /run/tenant/state/file",
-        f"kill -0 {machine.pid('evil')}",
         "nft list tables",
     ]
     forbidden = [
@@ -301,6 +311,8 @@ def test_a_tenant_has_only_its_own_files_and_processes(gateway: SharedGateway) -
         f"cat {machine.directory}/{machine.slot('acme')}/gateway.key",
         f"cat /proc/{neighbour}/root/run/tenant/gateway.key",
         f"kill -0 {neighbour}",
+        f"kill -0 {machine.pid('evil')}",
+        f"cat /run/worker/{machine.slot('basic')}/gateway.key",
         f"nsenter --net --target {neighbour} true",
         "unshare --user true",
         "unshare --net true",
@@ -311,7 +323,9 @@ def test_a_tenant_has_only_its_own_files_and_processes(gateway: SharedGateway) -
         "fallocate --length 20M /run/tenant/state/file",
     ]
     script = 'for command; do $command > /dev/null && echo "$command"; done'
-    done = execute(*machine.as_tenant("evil", "sh", "-c", script, "sh", *allowed, *forbidden))
+    done = execute(
+        *machine.as_program("evil", "agent", "sh", "-c", script, "sh", *allowed, *forbidden)
+    )
     assert done.stdout.splitlines() == allowed, done.stderr
 
 
@@ -376,22 +390,21 @@ def test_the_machine_shows_the_notes_of_a_tenants_agent_and_stays_healthy(
 def test_an_upgrade_and_a_crash_lose_no_packet(gateway: SharedGateway) -> None:
     machine = holder(gateway)
     pids = {tenant: machine.pid(tenant) for tenant in TENANTS}
-    version = machine.directory / str(machine.slot("acme")) / "version"
-    resolver = machine.pid("basic", "resolver")
+    orders = (machine.directory / str(machine.slot("acme"))).resolve().with_name(messages.ORDERS)
+    resolvers = resolver_pids(machine)
     with no_loss(gateway, *TENANTS):
         machine.stop()
-        installed = Version(*version.read_text().split(" "))
-        version.write_text(" ".join(installed._replace(basis="former-release")))
-        kill(pids["evil"], resolver)
+        orders.write_text(json.dumps(json.loads(orders.read_text()) | {"release": "former"}))
+        kill(pids["evil"], resolvers["basic"])
         machine.start()
-        wait_for_new_agent(machine, "acme", pids["acme"])
-        wait_for_new_agent(machine, "evil", pids["evil"])
+        for tenant in TENANTS:
+            wait_for_new_agent(machine, tenant, pids[tenant])
         wait_until(lambda: machine.pid("basic", "resolver"), machine.describe)
-    assert machine.pid("basic") == pids["basic"]
+    assert machine.pid("evil", "resolver") == resolvers["evil"]
 
 
 def test_a_tenant_that_is_not_served_is_named_and_repaired(gateway: SharedGateway) -> None:
-    reason = "its agent does not answer"
+    reason = NO_ANSWER.complaint
     with no_loss(gateway, "acme", "basic"):
         for machine in gateway.machines:
             frozen = machine.pid("evil")
@@ -426,7 +439,7 @@ def reconnect(gateway: SharedGateway, tenant: str) -> None:
 def test_a_namespace_with_too_many_neighbours_is_replaced(gateway: SharedGateway) -> None:
     standby = next(machine for machine in gateway.machines if machine is not holder(gateway))
     gateway.wait_until_serving(*TENANTS)
-    pids = {tenant: standby.pid(tenant) for tenant in TENANTS}
+    pids = resolver_pids(standby)
     evil = standby.namespace_of("evil")
     # Permanent entries take no space from the other namespaces of the machine that runs this test.
     lines = (
@@ -434,10 +447,10 @@ def test_a_namespace_with_too_many_neighbours_is_replaced(gateway: SharedGateway
         for number in range(8 * neighbours.SHARE)
     )
     evil.run("ip", "-batch", "-", text="\n".join(lines), check=False)  # The link may go meanwhile.
-    wait_until(lambda: standby.pid("evil") not in (None, pids["evil"]), standby.describe)
+    wait_until(lambda: resolver_pids(standby)["evil"] not in (None, pids["evil"]), standby.describe)
     gateway.wait_until_serving(*TENANTS)
     assert len(evil.ip("neighbour", "show").splitlines()) == 1
-    assert [tenant for tenant in TENANTS if standby.pid(tenant) != pids[tenant]] == ["evil"]
+    assert [name for name, pid in resolver_pids(standby).items() if pid != pids[name]] == ["evil"]
 
 
 def renew(gateway: SharedGateway) -> None:
@@ -455,11 +468,11 @@ def renew(gateway: SharedGateway) -> None:
 
 
 def test_renewals_restart_nothing_and_lose_no_packet(gateway: SharedGateway) -> None:
-    pids = [machine.pid("acme") for machine in gateway.machines]
+    pids = [resolver_pids(machine) for machine in gateway.machines]
     with no_loss(gateway, "acme"):
         renew(gateway)
         renew(gateway)
-    assert [machine.pid("acme") for machine in gateway.machines] == pids
+    assert [resolver_pids(machine) for machine in gateway.machines] == pids
 
 
 @pytest.mark.guarantee
@@ -517,7 +530,7 @@ def test_a_wiped_standby_takes_over_and_usage_accounting_continues(gateway: Shar
         machine.start()
     added = usage(gateway) - before
     assert (added["exit_out"], added["exit_in"]) == (7000, 2100)
-    assert not old.namespace_of("acme").ip("address", "show", "to", str(FLOATING))
+    wait_until(lambda: not is_holder(old, "acme"), old.describe)
 
 
 def test_a_floating_address_on_both_machines_is_reported(gateway: SharedGateway) -> None:
@@ -557,14 +570,15 @@ def test_no_tenant_is_removed_while_the_map_servers_are_down(gateway: SharedGate
     machine = holder(gateway)
     server = str(gateway.lab.file.servers[0].underlay)
     pids = [machine.pid(tenant) for tenant in TENANTS]
-    resolver = machine.pid("basic", "resolver")
+    version = machine.directory / str(max(map(machine.slot, TENANTS))) / "version"
+    current = version.read_text()
     with no_loss(gateway, *TENANTS):
         kill(*gateway.lab.pids("ms1"))
         machine.stop()
-        kill(resolver)
+        version.write_text(f"{current}-former")
         machine.start()
         # This repair shows that the new supervisor has compared all slots with its list.
-        wait_until(lambda: machine.pid("basic", "resolver"), machine.describe)
+        wait_until(lambda: version.read_text() == current, machine.describe)
         wait_until(lambda: server in show_tenants(machine)[1], machine.describe)
     assert [machine.pid(tenant) for tenant in TENANTS] == pids
     gateway.lab.start_servers()
@@ -709,7 +723,8 @@ def test_in_a_large_cluster_no_byte_is_lost_at_a_stop_or_a_deletion(gateway: Sha
     machine = holder(gateway)
     wait_until_working(gateway, "acme")
     enlarge_cluster(gateway.lab)
-    wait_until(lambda: "is_large" in (machine.directory / LIST_FILE).read_text(), machine.describe)
+    saved = machine.directory / LIST_FILE, machine.directory / JOURNAL_FILE
+    wait_until(lambda: any("is_large" in each.read_text() for each in saved), machine.describe)
     machine.stop()
     before = usage(gateway)["exit_out"]
     use_exit(gateway, 3)

@@ -19,10 +19,16 @@ def format_tenants(machine: Json) -> str:
     lines = [f"Seat {machine['seat']} of the gateway {machine['gateway']} {role}."]
     lines += [f"problem: {problem}" for problem in machine["problems"]]
     rows = [
-        [tenant["name"], str(tenant["slot"]), tenant["problem"] or "served"]
+        [
+            tenant["name"],
+            str(tenant["slot"]),
+            tenant["worker"] or "-",
+            tenant["problem"] or "served",
+        ]
         for tenant in machine["tenants"]
     ]
-    lines.append(align_columns([["TENANT", "SLOT", "STATE"], *rows]) if rows else "No tenants.")
+    heading = ["TENANT", "SLOT", "WORKER", "STATE"]
+    lines.append(align_columns([heading, *rows]) if rows else "No tenants.")
     for tenant in machine["tenants"]:
         lines += _tenant_note_lines(tenant)
     return "\n".join(lines)

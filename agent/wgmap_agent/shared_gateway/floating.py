@@ -1,86 +1,64 @@
-"""Adds the floating (VRRP) address to each tenant's namespace exactly while the machine has it.
+"""Follows whether the machine has the floating address, which keepalived moves (VRRP).
 
-keepalived moves the address between the machines. An agent holds its group while it sees it.
-A tenant can make a change in its namespace take many seconds, so nothing waits for a slot.
+The machine has an address on each tenant's link, so a list of all addresses is long, and each new
+tenant changes it. The list is therefore read once, and then only the kernel's events. Constants
+are those of linux/rtnetlink.h.
 """
 
 import asyncio
+import errno
+import socket
+import struct
 from collections.abc import Callable
+from contextlib import closing
 from ipaddress import IPv4Address
+from typing import NoReturn
 
-from wgmap.errors import WgmapError
-from wgmap.net.iproute import ChangeListener, Network
-from wgmap_agent.shared_gateway.slots import Slots
+from wgmap.net import netlink
+from wgmap.net.errors import named_errors, suppress_errno
 
-GAP_S = 0.1  # at least, between two readings: a tenant can change its link's state at will
+_RTMGRP_IPV4_IFADDR = 0x10
+_RTM_NEWADDR = 20
+_RTM_GETADDR = 22
+_IFA_LOCAL = 2
+_IFADDRMSG = struct.Struct("=BBxxI")  # family, prefix length, interface
 
 
-class FloatingAddress:
-    """Mirrors the machine's floating address into the tenants' namespaces.
+async def follow(address: IPv4Address, on_reading: Callable[[bool], None]) -> NoReturn:
+    """Tell ``on_reading`` whether the machine has an address: at once, and after each change.
 
-    Methods raise NetworkError or OSError. The error of one slot goes to ``on_failure``.
+    It may get the same answer twice. Raises NetworkError.
     """
+    while True:
+        # After a loss of events, a new socket and a new list make up for them.
+        with (
+            suppress_errno(errno.ENOBUFS),
+            named_errors("follow the addresses"),
+            netlink.listen(socket.NETLINK_ROUTE, _RTMGRP_IPV4_IFADDR) as events,
+        ):
+            await _follow_events(events, address, on_reading)
 
-    def __init__(
-        self, network: Network, slots: Slots, on_failure: Callable[[int, str], None]
-    ) -> None:
-        self.is_here = False
-        self._network = network
-        self._slots = slots
-        self._on_failure = on_failure
-        self._address: IPv4Address | None = None
-        self._given: dict[int, IPv4Address | None] = {}  # by slot
-        self._updates: dict[int, asyncio.Task[None]] = {}  # by slot
-        self._lock = asyncio.Lock()
 
-    async def look_for(self, address: IPv4Address) -> None:
-        """Check whether the machine has the floating address (``is_here``); change no slot."""
-        async with self._lock:
-            own = await self._network.addresses()
-            self.is_here = any(each.interface.ip == address for each in own)
+async def _follow_events(
+    events: socket.socket, address: IPv4Address, on_reading: Callable[[bool], None]
+) -> NoReturn:
+    # Several interfaces can have the address, and one can have it with several prefix lengths.
+    places = {_IFADDRMSG.unpack_from(body) for body in _list_addresses() if _is_of(body, address)}
+    on_reading(bool(places))
+    while True:
+        datagram = await asyncio.get_running_loop().sock_recv(events, netlink.RECEIVE_BYTES)
+        for event in netlink.parse_frames(datagram):
+            if _is_of(event.body, address):
+                change = places.add if event.kind == _RTM_NEWADDR else places.discard
+                change(_IFADDRMSG.unpack_from(event.body))
+                on_reading(bool(places))
 
-    async def use(self, address: IPv4Address) -> None:
-        """Track this floating address from now on."""
-        self._address = address
-        await self._pass_on()
 
-    async def renew(self, slot: int) -> None:
-        """Start to update the floating address in a slot that is new, or has failed."""
-        self._given.pop(slot, None)
-        await self._pass_on()
+def _list_addresses() -> list[bytes]:
+    selector = _IFADDRMSG.pack(socket.AF_INET, 0, 0)
+    with closing(netlink.Netlink(socket.NETLINK_ROUTE)) as kernel:
+        return kernel.ask(netlink.request(_RTM_GETADDR, netlink.NLM_F_DUMP, selector))
 
-    async def follow_change(self) -> None:
-        """Start to mirror the floating address into all slots; then wait for a network change."""
-        with ChangeListener() as changes:
-            await self._pass_on()
-            await asyncio.sleep(GAP_S)
-            await changes.wait()
 
-    async def _pass_on(self) -> None:
-        if self._address is None:
-            return
-        await self.look_for(self._address)
-        for slot in self._slots.complete():
-            if self._is_outdated(slot) and slot not in self._updates:
-                self._updates[slot] = asyncio.create_task(self._update(slot))
-
-    @property
-    def _wanted(self) -> IPv4Address | None:
-        return self._address if self.is_here else None
-
-    def _is_outdated(self, slot: int) -> bool:
-        return (slot, self._wanted) not in self._given.items()
-
-    async def _update(self, slot: int) -> None:
-        try:
-            while self._is_outdated(slot):
-                await self._give(slot, self._wanted)
-        finally:
-            del self._updates[slot]
-
-    async def _give(self, slot: int, address: IPv4Address | None) -> None:
-        self._given[slot] = address
-        try:
-            await asyncio.to_thread(self._slots.set_floating, slot, address)
-        except (WgmapError, OSError) as error:
-            self._on_failure(slot, str(error))
+def _is_of(body: bytes, address: IPv4Address) -> bool:
+    return netlink.parse_attributes(body, _IFADDRMSG.size).get(_IFA_LOCAL) == address.packed

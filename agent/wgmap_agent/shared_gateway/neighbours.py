@@ -26,6 +26,25 @@ _NDTMSG_BYTES = 4
 _NDT_CONFIG = struct.Struct("=4xI")  # entries
 
 
+class Growth:
+    """Decides when the tables have grown so much that all namespaces must be counted.
+
+    That takes a step for each slot, so it is done only after as many new entries. The supervisor's
+    survey finds a smaller excess.
+    """
+
+    def __init__(self) -> None:
+        self._lowest = 0  # of the totals since the last count
+
+    def is_suspicious(self, total: int, slots: int) -> bool:
+        """Take in a result of ``count_all``, and return whether to count in each namespace now."""
+        self._lowest = min(self._lowest, total)
+        if total <= self._lowest + max(SHARE, slots):
+            return False
+        self._lowest = total
+        return True
+
+
 def enlarge_tables() -> None:
     """Raise the size of the kernel's neighbour tables to TABLE_SIZE."""
     for family in ("ipv4", "ipv6"):

@@ -21,7 +21,6 @@ import subprocess
 import threading
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from ipaddress import IPv4Address
 from pathlib import Path
 
 from wgmap.errors import ConflictError, WgmapError
@@ -54,7 +53,6 @@ UNSHARE_TIMEOUT_S = 30  # A worker can send SIGSTOP to any process in its user n
 _VERSION = "version"  # the file that marks a slot as complete
 _PUBLIC_FILES = RESOLVER_CONFIG, RESOLV_CONF  # All others are for the agent's user alone.
 _INOTIFY_LIMIT = Path("/proc/sys/fs/inotify/max_user_instances")
-_FLOATING = f"dev {TENANT_INTERFACE} label {TENANT_INTERFACE}:float"
 
 
 def make_launcher(config: TenantsConfig) -> Launcher:
@@ -106,10 +104,6 @@ class Slots:
                 return Version(*words)
         return Version("", "")
 
-    def complete(self) -> list[int]:
-        """Return the slots that are neither damaged nor half made."""
-        return [slot for slot, version in self.installed().items() if version.tenant]
-
     def create(self, slot: int, worker: Worker) -> None:
         """Make an empty slot's directory, namespace and link. ``mark`` completes it.
 
@@ -153,14 +147,6 @@ class Slots:
     def mark(self, slot: int, version: Version) -> None:
         """Record a slot's installed ``Version``, which marks the slot as complete."""
         replace_file(self.directory(slot) / _VERSION, " ".join(version).encode(), is_durable=False)
-
-    def set_floating(self, slot: int, address: IPv4Address | None) -> None:
-        """Set or remove the floating address in a slot's namespace."""
-        with _entered(self._netns(slot)):
-            if address is None:
-                _ip([f"address flush {_FLOATING}"])
-            elif f" {address}/32 " not in _ip([f"address show {_FLOATING}"]):
-                _ip([f"address flush {_FLOATING}", f"address add {address}/32 {_FLOATING}"])
 
     def has_too_many_neighbours(self, slot: int) -> bool:
         """Return whether a slot's namespace exists, and exceeds its quota of neighbour entries."""

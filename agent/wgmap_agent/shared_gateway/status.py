@@ -16,12 +16,13 @@ UNIT = "wgmap-tenants.service"
 
 
 class TenantStatus(Struct, frozen=True):
-    """The status of one tenant on this machine: its name, slot, problem and notes."""
+    """The status of one tenant on this machine: its name, slot, problem, notes and worker."""
 
     name: str
     slot: int
     problem: str  # the reason why it is not served; empty if it is
     notes: tuple[Note, ...] = ()  # of its agent and of the machine's quotas; they fail no check
+    worker: str | None = None  # its name; None without a slot, or in one that release 0.3 has made
 
 
 class MachineStatus(Struct, frozen=True):

@@ -1,90 +1,61 @@
 """``wgmap-agent supervise``: runs one of the two machines of a shared gateway.
 
-It polls the map servers for the list of tenants, and keeps a network namespace with an ordinary
-agent running for each of them.
+It polls the map servers for the changes of its list of tenants, and keeps a network namespace for
+each tenant, with an ordinary agent that runs in a worker.
 
-It runs as root and reads no packets. The tenants keep running when it stops. Each of its jobs
-repeats on its own, so that a silent server or a slow tenant delays no failover. ``core`` makes the
-decisions.
+It runs as root and reads no packets. The tenants keep running when it stops. This module only
+connects the parts: events go to ``core``, which decides, and ``jobs`` and ``table_runner`` carry
+that out. Each duty repeats on its own, and whatever can block runs in a thread of its own. So a
+silent server or a slow tenant delays no failover.
 """
 
 import asyncio
 import fcntl
+import os
 import shutil
-import sys
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, suppress
+from functools import partial
 from ipaddress import IPv4Address
-from math import inf
-from typing import NamedTuple, NoReturn
+from typing import Any, NoReturn, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
-from wgmap import __version__
 from wgmap.clock import now
 from wgmap.daemon.log import Logger
 from wgmap.daemon.signals import on_shutdown_signal
 from wgmap.daemon.systemd import notify
-from wgmap.errors import ConfigError, ConflictError, TooFastError, UnavailableError, WgmapError
+from wgmap.errors import ConflictError, WgmapError
 from wgmap.files import replace_file
 from wgmap.net.errors import named_errors
-from wgmap.net.iproute import Network
-from wgmap.protocol.shared_gateways import (
-    MAX_PROBLEM,
-    REPORT_INTERVAL_S,
-    ListedTenant,
-    SeatReport,
-    TenantBytes,
-    TenantList,
-)
+from wgmap.protocol.shared_gateways import SeatReport
 from wgmap.wg import keyfile
-from wgmap_agent.host import forwarding
-from wgmap_agent.shared_gateway import files, health, neighbours, status, unanswered
-from wgmap_agent.shared_gateway.addresses import link_of
+from wgmap_agent.shared_gateway import floating, link_events, neighbours, status, unanswered
 from wgmap_agent.shared_gateway.api import Api
 from wgmap_agent.shared_gateway.config import TenantsConfig
-from wgmap_agent.shared_gateway.core import MAX_STARTING, STARTING, Core, Start, Version
-from wgmap_agent.shared_gateway.floating import FloatingAddress
-from wgmap_agent.shared_gateway.launcher import Launcher
-from wgmap_agent.shared_gateway.machine_rules import Machine, Tenant
-from wgmap_agent.shared_gateway.machine_table import MachineTable, NotesByLink
-from wgmap_agent.shared_gateway.processes import ProcessLauncher
-from wgmap_agent.shared_gateway.slots import Slots
+from wgmap_agent.shared_gateway.core import Core, Installed
+from wgmap_agent.shared_gateway.hosted import Health
+from wgmap_agent.shared_gateway.jobs import JobRunner, Planner
+from wgmap_agent.shared_gateway.list_copy import ListCopy
+from wgmap_agent.shared_gateway.machine_table import MachineTable
+from wgmap_agent.shared_gateway.overview import Overview
+from wgmap_agent.shared_gateway.reports import Reporter, report_remaining
+from wgmap_agent.shared_gateway.slots import Slots, make_launcher
 from wgmap_agent.shared_gateway.surroundings import find_machine
-from wgmap_agent.shared_gateway.units import UnitLauncher
+from wgmap_agent.shared_gateway.table_runner import TableRunner
 from wgmap_agent.shared_gateway.usage import GatewayUsage
+from wgmap_agent.shared_gateway.workers import Workers
 
 INTERVAL_S = 1.0
-SURVEY_S = 10.0  # between two looks at the machine's addresses, networks and units
-REPORT_GAP_S = 3.0  # at least, between two reports
-LAST_REPORT_S = 10.0  # for repeating a report at the stop; systemd waits 15 s
-THREADS = 16  # Silent servers and slow tenants can block about half of them.
-LIST_FILE = "list.json"  # the last list, for a restart while no server answers
+SURVEY_S = 10.0  # between two looks at the machine's addresses and networks
+DUTY_THREADS = 4  # one for each duty that blocks: the list, the addresses, reports and the status
+LAUNCHER_THREADS = 16  # for starting and stopping workers
+
+Result = TypeVar("Result")
 
 log = Logger("tenants")
-
-
-class Plan(NamedTuple):
-    """The servers' list of tenants, and by slot, each one's files or why they cannot be made."""
-
-    listed: TenantList
-    machine: Machine
-    tenants: dict[int, ListedTenant]
-    contents: dict[int, files.Files]
-    refusals: dict[int, str]
-    settings: str = ""  # a digest of the machine's part in all ``contents``
-
-    def version(self, slot: int) -> Version:
-        """Return the ``Version`` that should be installed in a slot."""
-        content = self.contents.get(slot, {})
-        return Version(
-            self.tenants[slot].id,
-            files.digest(content),
-            files.certified_digest(content),
-            # An upgrade of the distribution removes the Python on which a tenant's agent runs.
-            f"{__version__}/{sys.implementation.cache_tag}/{self.settings}",
-        )
 
 
 async def run(config: TenantsConfig) -> None:
@@ -96,322 +67,265 @@ async def run(config: TenantsConfig) -> None:
             await asyncio.sleep(INTERVAL_S)  # A reader of the status has the lock for a moment.
             if status.lock(config.directory, fcntl.LOCK_EX) is None:
                 raise ConflictError(f"{config.directory}: in use by another supervisor")
-    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(THREADS))
-    async with Network() as network:
-        with closing(MachineTable()) as table:
-            await Supervisor(config, network, table).run()
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(LAUNCHER_THREADS))
+    with closing(MachineTable()) as table:
+        await Supervisor(config, table).run()
     log.info("stopped; the tenants keep running")
 
 
 def remove_all(config: TenantsConfig) -> None:
     """Remove all tenants and the table from a machine without a supervisor. Raises WgmapError."""
-    launcher = _make_launcher(config)
     slots = Slots(config)
     with named_errors(str(config.directory)), closing(MachineTable()) as table:
         config.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         if status.lock(config.directory, fcntl.LOCK_EX) is None:
             raise ConflictError(f"{config.directory}: in use by a supervisor; stop that first")
-        for slot in slots.installed():
+        installed = slots.installed()
+        for slot in installed:
             slots.disconnect(slot)
-            launcher.stop(slot)
-            slots.remove(slot)
+        slots.remove(installed)
         table.remove()
         shutil.rmtree(config.directory)
 
 
-async def report_remaining(
-    usage: GatewayUsage,
-    report: Callable[[dict[str, TenantBytes]], Awaitable[None]],
-    *,
-    is_large: bool,
-) -> None:
-    """Send the last reports of a stopping machine, one for each epoch. Raises WgmapError.
-
-    A reboot would lose the counters. In a large cluster they hold minutes of traffic, so a report
-    that fails, as during the servers' election, is repeated for up to LAST_REPORT_S.
-    """
-    deadline = now() + LAST_REPORT_S
-    while True:
-        try:
-            await report(usage.remaining())
-        except (UnavailableError, TooFastError):
-            if not is_large or now() >= deadline:
-                raise
-            await asyncio.sleep(INTERVAL_S)
-        if not usage.remaining():
-            return
-
-
-def _make_launcher(config: TenantsConfig) -> Launcher:
-    return UnitLauncher() if config.launcher == "systemd" else ProcessLauncher(config.directory)
-
-
 class Supervisor:
-    """The supervisor's periodic jobs and their shared state. Blocking work runs in threads."""
+    """The supervisor's parts, and the duties that pass events between them."""
 
-    def __init__(self, config: TenantsConfig, network: Network, table: MachineTable) -> None:
+    def __init__(self, config: TenantsConfig, table: MachineTable) -> None:
         """Load the machine's key and its saved list of tenants, and create the API clients.
 
         Raises ConfigError if a file that the configuration names cannot be used.
         """
         self._config = config
-        self._table = table
         self._key = keyfile.load(config.key_file)
-        self._lists = Api(config, self._key.public)
-        self._reports = Api(config, self._key.public)
+        self._list_api = Api(config, self._key.public)
+        self._report_api = Api(config, self._key.public)
+        self._list = ListCopy(config.directory)
         self._slots = Slots(config)
-        self._launcher = _make_launcher(config)
-        self._core = Core()
-        self._listed = self._saved_list()
-        self._occupied = self._listed.slots if self._listed else ()  # slots that may have a link
-        self._next_plan: Plan | None = None
-        self._plan: Plan | None = None  # the one that the core and the table follow
-        self._planned_at = -inf
-        self._surveyed_at = -inf
-        self._running: set[int] = set()
-        self._neighbours = 0  # the kernel's lowest total since the last check of all slots
-        self._floating = FloatingAddress(network, self._slots, self._core.on_failure)
+        self._core = Core(config.tenants_per_worker, cores=len(os.sched_getaffinity(0)))
+        self._workers = Workers(config.directory, make_launcher(config), self._on_health)
+        self._jobs = JobRunner(self._core, self._slots, self._workers, self._wake)
         self._usage = GatewayUsage()
-        self._reported: SeatReport | None = None  # without its counters
-        # After a restart, the first report waits until the running agents have been checked.
-        self._reported_at = now() if self._listed else -inf
-        self._counted_at = self._reported_at + REPORT_GAP_S - REPORT_INTERVAL_S
+        self._table = table
+        self._table_runner = TableRunner(table, self._core, self._usage)
+        self._overview = Overview(self._core, config.gateway, config.seat)
+        self._reporter = Reporter(
+            self._overview, self._usage, self._send, is_restart=self._list.gateway is not None
+        )
+        self._threads = ThreadPoolExecutor(DUTY_THREADS)
+        self._group = asyncio.TaskGroup()
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._jobs_due = asyncio.Event()
+        self._rules_due = asyncio.Event()
+        self._addresses_due = asyncio.Event()
+        self._problems: dict[str, str] = {}  # by duty
+        self._floating: tuple[str, asyncio.Task[None]] | None = None  # the address, and its duty
+        self._neighbours = neighbours.Growth()
         self._has_unanswered_clients = False
-        self._quota_notes: NotesByLink = {}
-        self._problems: dict[str, str] = {}  # by job
+        self._written: status.MachineStatus | None = None
 
     async def run(self) -> None:
-        """Run all jobs until a signal arrives, and then report all counters."""
+        """Do all duties until a signal arrives, and then report all counters."""
         stopped = asyncio.Event()
-        jobs = (
-            self._repeat("report", self._report_if_due),
-            self._repeat("list of tenants", self._poll),
-            self._repeat("addresses", self._update_plan),
-            self._repeat("slots", self._reconcile),
-            self._repeat("floating address", self._floating.follow_change, pause_s=0),
-            self._repeat("neighbours", self._limit_neighbours),
-            self._repeat("dropped answers", self._log_unanswered_clients, pause_s=SURVEY_S),
-            self._repeat("dropped connections", self._read_quota_notes),
-            self._repeat("status", self._write_status),
-            self._table.keep(self._fit_table, log.warning),
-        )
         with on_shutdown_signal(stopped.set):
-            async with asyncio.TaskGroup() as group:
-                tasks = [group.create_task(job) for job in jobs]
+            async with self._group:
+                await self._take_over()
+                self._start_duties()
                 notify("READY=1")
                 await stopped.wait()
-                for task in tasks:
+                for task in self._tasks:
                     task.cancel()
+            with suppress(OSError):
+                self._list.save()
             # Silent servers can delay the report until systemd kills us, or until a further flush.
             await self._table.repair_before_stop()
             with suppress(WgmapError):
-                self._usage.on_sample(now(), self._table.read_counters())
-                await report_remaining(self._usage, self._report, is_large=self._is_large)
+                await self._table_runner.sample()
+                await report_remaining(self._usage, self._reporter.report, is_large=self._is_large)
             await self._table.repair_before_stop()
+            await self._workers.close()
+
+    async def _take_over(self) -> None:
+        """Go on with the workers and the slots that a former supervisor has left."""
+        # The address may have moved meanwhile, so the role comes first.
+        self._follow_address()
+        self._workers.adopt(self._slots.workers())
+        installed = await self._in_thread(self._read_slots)
+        for slot, (version, worker) in installed.items():
+            if worker and version.digest:
+                tenant = self._list.tenants.get(slot)
+                self._workers.serve(slot, worker, tenant.name if tenant else "?", version.digest)
+        self._core.adopt(installed)
+        if self._list.gateway:
+            self._core.on_list(now(), self._list.tenants)
+
+    def _read_slots(self) -> Mapping[int, Installed]:
+        versions = self._slots.installed()
+        return {slot: Installed(each, self._slots.worker(slot)) for slot, each in versions.items()}
+
+    def _start_duties(self) -> None:
+        for duty in (
+            self._repeat("report", self._report_if_due),
+            self._repeat("list of tenants", self._poll),
+            self._repeat("addresses", self._survey_machine, SURVEY_S, self._addresses_due),
+            self._repeat("rules", self._change_rules, due=self._rules_due),
+            self._repeat("slots", self._begin_jobs, due=self._jobs_due),
+            self._repeat("links", partial(link_events.follow, self._on_deleted_link)),
+            self._repeat("neighbours", self._limit_neighbours),
+            self._repeat("dropped answers", self._log_unanswered_clients, SURVEY_S),
+            self._repeat("dropped connections", self._read_quota_notes),
+            self._repeat("status", self._write_status),
+            self._table.keep(self._table_runner.repair, log.warning),
+        ):
+            self._spawn(duty)
+
+    # Tasks
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Start a task that is cancelled at the stop. Its exception ends the supervisor."""
+        task = self._group.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
 
     async def _repeat(
-        self, name: str, job: Callable[[], Awaitable[None]], pause_s: float = INTERVAL_S
+        self,
+        name: str,
+        duty: Callable[[], Awaitable[None]],
+        pause_s: float = INTERVAL_S,
+        due: asyncio.Event | None = None,
     ) -> NoReturn:
-        """Repeat a job. Its error is a problem of the machine until the job succeeds."""
+        """Repeat a duty after each pause, or as soon as ``due`` is set.
+
+        Its error is a problem of the machine until the duty succeeds.
+        """
+        due = due or asyncio.Event()
         while True:
+            due.clear()
             try:
-                await job()
+                await duty()
             except (WgmapError, OSError) as error:
-                problem = f"{name}: {error}"
-                if problem != self._problems.get(name):
-                    log.warning(problem)
-                self._problems[name] = problem
+                self._set_problem(name, f"{name}: {error}")
                 await asyncio.sleep(INTERVAL_S)
             else:
-                if solved := self._problems.pop(name, None):
-                    log.info("solved", problem=solved)
-                await asyncio.sleep(pause_s)
+                self._set_problem(name, "")
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(pause_s):
+                        await due.wait()
 
-    # The list
-
-    def _saved_list(self) -> TenantList | None:
-        with suppress(OSError, msgspec.DecodeError):
-            saved = (self._config.directory / LIST_FILE).read_bytes()
-            return msgspec.json.decode(saved, type=TenantList)
-        return None
-
-    async def _poll(self) -> None:
-        try:
-            listed = await asyncio.to_thread(self._lists.new_list)
-        except WgmapError as error:
-            if not self._occupied:
-                raise
-            effect = "meanwhile this machine keeps its tenants, also suspended and deleted ones"
-            raise WgmapError(f"{error}; {effect}") from error
-        if listed:
-            self._listed = listed
-            replace_file(
-                self._config.directory / LIST_FILE, msgspec.json.encode(listed), is_durable=False
-            )
-
-    async def _update_plan(self) -> None:
-        listed = self._listed
-        if listed is None:
+    def _set_problem(self, duty: str, problem: str) -> None:
+        former = self._problems.get(duty, "")
+        if problem == former:
             return
-        old = self._next_plan
-        if old and old.listed == listed and now() < self._planned_at + SURVEY_S:
-            return
-        if old is None:  # The first plan can take long, and a report may be due before it.
-            await self._floating.look_for(IPv4Address(listed.address))
-        machine = await asyncio.to_thread(find_machine, self._config, listed)
-        self._planned_at = now()
-        if old is None or old.listed != listed or old.machine != machine:
-            self._next_plan = await asyncio.to_thread(self._make_plan, listed, machine)
-
-    def _make_plan(self, listed: TenantList, machine: Machine) -> Plan:
-        max_age_hours = self._config.enforced_max_age_hours
-        tenants = {tenant.slot: tenant for tenant in listed.tenants}
-        settings = files.settings_digest(machine.resolvers, max_age_hours)
-        plan = Plan(listed, machine, tenants, {}, {}, settings)
-        seat = self._config.seat
-        old = self._next_plan
-        for slot, tenant in plan.tenants.items():
-            # A signed tenant can change its own entry at will, which must cost little.
-            if (
-                old
-                and slot in old.contents
-                and (old.machine, old.tenants[slot]) == (machine, tenant)
-            ):
-                plan.contents[slot] = old.contents[slot]
-                continue
-            try:
-                plan.contents[slot] = files.make_files(
-                    tenant, seat, self._key, machine.resolvers, max_age_hours
-                )
-            except ConfigError as error:
-                plan.refusals[slot] = str(error)
-            except Exception as error:  # noqa: BLE001  # No tenant's entry may stop the others.
-                plan.refusals[slot] = f"its entry in the list cannot be read: {error!r}"
-        return plan
-
-    # The slots
-
-    async def _reconcile(self) -> None:
-        """Remove, check and start tenants, so that the slots match the servers' list of tenants.
-
-        A tenant's veth link exists only while the machine's nftables table has rules for it.
-        """
-        plan = self._next_plan
-        if plan is None:
-            return
-        if plan is not self._plan:
-            self._core.on_list({slot: plan.version(slot) for slot in plan.tenants}, plan.refusals)
-            self._plan = plan
-            self._surveyed_at = -inf
-        removals = self._core.removals(self._slots.installed())
-        for slot in removals:
-            self._slots.disconnect(slot)  # Not in a thread: no repair of the table may come first.
-        self._occupied = plan.listed.slots
-        if now() >= self._surveyed_at + SURVEY_S:
-            await self._fit_table()
-            forwarding.enable({4}, None)
-            await self._floating.use(plan.machine.floating_address)
-            self._running = await asyncio.to_thread(self._launcher.running)
-            self._surveyed_at = now()
-        await asyncio.gather(*map(self._remove, removals[:MAX_STARTING]))
-
-        installed = self._slots.installed()
-        await asyncio.gather(*map(self._check, self._core.checks(now(), installed)))
-        starts = self._core.starts(now(), installed, self._running)
-        await asyncio.gather(*(self._start(plan, slot, start) for slot, start in starts.items()))
-
-    async def _fit_table(self) -> None:
-        if plan := self._plan:
-            tenants = [Tenant(each.id, each.slot, each.has_exit) for each in plan.listed.tenants]
-            self._usage.on_removal(self._table.fit(plan.machine, tenants))
-
-    async def _limit_neighbours(self) -> None:
-        """Disconnect the slots that exceed their ARP/ND quota, so that they are replaced."""
-        total = neighbours.count_all()
-        self._neighbours = min(self._neighbours, total)
-        if total > self._neighbours + neighbours.SHARE:
-            for slot in self._slots.complete():
-                if await asyncio.to_thread(self._slots.has_too_many_neighbours, slot):
-                    log.warning("too many neighbours; the namespace will be replaced", slot=slot)
-                    self._slots.disconnect(slot)
-            self._neighbours = total
-        neighbours.enlarge_tables()
-
-    async def _remove(self, slot: int) -> None:
-        with self._working_on(slot):
-            await asyncio.to_thread(self._launcher.stop, slot)
-            await asyncio.to_thread(self._slots.remove, slot)
-            log.info("removed", slot=slot)
-
-    async def _start(self, plan: Plan, slot: int, start: Start) -> None:
-        log.info(start.name.lower(), tenant=plan.tenants[slot].name, slot=slot)
-        with self._working_on(slot):
-            if start is Start.CREATE:
-                await asyncio.to_thread(self._slots.create, slot)
-                self._slots.mark(slot, plan.version(slot)._replace(digest=""))
-            await self._floating.renew(slot)
-            if start is Start.RESUME:
-                await asyncio.to_thread(self._launcher.start, slot)
-            else:
-                self._slots.write(slot, plan.contents[slot])
-                await asyncio.to_thread(self._launcher.restart, slot)
-                self._slots.mark(slot, plan.version(slot))
-            self._running.add(slot)
-
-    async def _check(self, slot: int) -> None:
-        path = self._slots.directory(slot) / files.SOCKET
-        answer = await health.ask(path, self._slots.uid(slot))
-        if answer is None:
-            self._core.on_silence(now(), slot)
+        if problem:
+            log.warning(problem)
+            self._problems[duty] = problem
         else:
-            self._core.on_status(now(), slot, answer.complaint, answer.notes)
+            log.info("solved", problem=former)
+            del self._problems[duty]
+        self._overview.obstacle = self._problems.get("addresses") or self._problems.get("rules", "")
 
-    @contextmanager
-    def _working_on(self, slot: int) -> Iterator[None]:
-        """Record an error as one tenant's problem, so that the work on the others goes on."""
-        try:
-            yield
-        except (WgmapError, OSError) as error:
-            log.warning("the work on a slot failed", slot=slot, reason=error)
-            self._core.on_failure(slot, str(error))
+    async def _in_thread(self, work: Callable[..., Result], *arguments: object) -> Result:
+        return await asyncio.get_running_loop().run_in_executor(self._threads, work, *arguments)
 
-    # Reports
+    # The role
+
+    def _follow_address(self) -> None:
+        """Follow the floating address that the list names, unless that is done already."""
+        gateway = self._list.gateway
+        if gateway is None or (self._floating and self._floating[0] == gateway.address):
+            return
+        if self._floating:
+            self._floating[1].cancel()
+        follow = partial(floating.follow, IPv4Address(gateway.address), self._on_role)
+        self._floating = gateway.address, self._spawn(self._repeat("floating address", follow))
+
+    def _on_role(self, has_address: bool) -> None:
+        self._workers.set_role(has_address=has_address)
+        self._overview.has_address = has_address
+        self._core.on_role(now(), has_address=has_address)
+        self._set_problem("floating address", "")
+        self._wake()
+
+    # The list, and the machine's addresses
 
     @property
     def _is_large(self) -> bool:
-        return self._listed is not None and self._listed.is_large
+        return self._list.gateway is not None and self._list.gateway.is_large
 
-    def _tenant_problems(self) -> Iterator[tuple[ListedTenant, str]]:
-        """Yield each listed tenant, with the reason why it is not served or an empty string."""
-        planned = {each.id for each in self._plan.listed.tenants} if self._plan else set()
-        obstacle = self._problems.get("addresses") or self._problems.get("slots")
-        for tenant in self._listed.tenants if self._listed else ():
-            problem = self._core.problem(tenant.slot) if tenant.id in planned else STARTING
-            yield tenant, obstacle if obstacle and problem == STARTING else problem
+    async def _poll(self) -> None:
+        try:
+            answer = await self._in_thread(self._list_api.new_list)
+        except WgmapError as error:
+            self._core.on_servers(do_answer=False)
+            if not self._core.occupied:
+                raise
+            effect = "meanwhile this machine keeps its tenants, also suspended and deleted ones"
+            raise WgmapError(f"{error}; {effect}") from error
+        self._core.on_servers(do_answer=True)
+        if answer:
+            changed = self._list.apply(answer)
+            self._core.on_list(now(), {slot: self._list.tenants.get(slot) for slot in changed})
+            self._follow_address()
+            self._addresses_due.set()  # The entries name the map servers.
+            self._wake()
+            await self._in_thread(self._list.persist)
+        else:
+            self._list.persist()  # This writes only after a failure of the last attempt.
 
-    def _make_report(self) -> SeatReport:
-        """Return the machine's status report for the map servers, without traffic counters."""
-        problems = {each.id: text[:MAX_PROBLEM] for each, text in self._tenant_problems() if text}
-        return SeatReport(problems, slots=self._occupied, has_address=self._floating.is_here)
+    async def _survey_machine(self) -> None:
+        """Follow the addresses of the machine, of the map servers and of the DNS servers."""
+        if self._list.gateway is None:
+            return
+        listed = replace(self._list.gateway, tenants=tuple(self._list.tenants.values()))
+        machine = await self._in_thread(find_machine, self._config, listed)
+        former = self._table_runner.machine
+        self._table_runner.machine = machine
+        if former is None or former.resolvers != machine.resolvers:
+            self._jobs.planner = Planner(self._config, self._key, machine.resolvers)
+            self._core.on_settings(now())
+            self._wake()
+        if machine != former or now() >= self._table_runner.repaired_at + SURVEY_S:
+            await self._table_runner.repair()
+
+    # The slots
+
+    def _wake(self) -> None:
+        """Act on what the core has just heard."""
+        self._jobs_due.set()
+        if self._core.has_rule_changes or not self._table_runner.has_tenants:
+            self._rules_due.set()
+
+    async def _begin_jobs(self) -> None:
+        for job in self._core.jobs(now()):
+            self._spawn(self._jobs.run(job))
+
+    async def _change_rules(self) -> None:
+        await self._table_runner.change()
+        self._jobs_due.set()
+
+    def _on_health(self, slot: int, health: Health) -> None:
+        self._core.on_health(now(), slot, health.complaint, health.notes)
+        self._wake()
+
+    def _on_deleted_link(self, slot: int) -> None:
+        self._core.on_suspicion(now(), slot)
+        self._wake()
+
+    async def _limit_neighbours(self) -> None:
+        """Have all slots inspected if some may exceed their ARP/ND quota by far."""
+        if self._neighbours.is_suspicious(neighbours.count_all(), len(self._core.occupied)):
+            self._core.inspect_all(now())
+            self._wake()
+        neighbours.enlarge_tables()
+
+    # Reports and the status
 
     async def _report_if_due(self) -> None:
-        has_news = self._usage.ended() or self._make_report() != self._reported
-        if now() >= self._counted_at + REPORT_INTERVAL_S:
-            self._usage.on_sample(now(), self._table.read_counters())
-            await self._report(self._usage.due(now(), is_large=self._is_large))
-            self._counted_at = now()
-        elif has_news and now() >= self._reported_at + REPORT_GAP_S:
-            # All counters would make a large entry in the servers' log.
-            await self._report(self._usage.ended())
+        await self._reporter.report_if_due(self._table_runner.sample, is_large=self._is_large)
 
-    async def _report(self, counters: dict[str, TenantBytes]) -> None:
-        report = self._make_report()
-        await asyncio.to_thread(
-            self._reports.report, msgspec.structs.replace(report, counters=counters)
-        )
-        self._reported = report
-        self._reported_at = now()
-        self._usage.on_reported(counters)
+    async def _send(self, report: SeatReport) -> None:
+        await self._in_thread(self._report_api.report, report)
 
     async def _log_unanswered_clients(self) -> None:
         """Log once when handshake responses begin to be dropped, so no tenant floods the log."""
@@ -421,20 +335,15 @@ class Supervisor:
         self._has_unanswered_clients = bool(clients)
 
     async def _read_quota_notes(self) -> None:
-        self._quota_notes = self._table.read_quota_notes()
+        self._overview.set_quota_notes(await self._table_runner.read_quota_notes())
 
     async def _write_status(self) -> None:
         problems = list(self._problems.values())
-        if self._listed is None and not problems:
+        if self._list.gateway is None and not problems:
             problems.append("it has no list of tenants yet")
-        tenants = []
-        for tenant, problem in self._tenant_problems():
-            notes = self._core.notes(tenant.slot, tenant.id)
-            if of_machine := self._quota_notes.get(link_of(tenant.slot).name):
-                notes = (of_machine, *notes)
-            tenants.append(status.TenantStatus(tenant.name, tenant.slot, problem, notes))
-        config = self._config
-        new = status.MachineStatus(
-            config.gateway, config.seat, self._floating.is_here, problems, tenants
-        )
-        replace_file(config.directory / status.FILE, msgspec.json.encode(new), is_durable=False)
+        new = self._overview.status(problems)
+        path = self._config.directory / status.FILE
+        if new is not self._written or not path.exists():
+            content = msgspec.json.encode(new)
+            await self._in_thread(partial(replace_file, path, content, is_durable=False))
+            self._written = new

@@ -29,6 +29,7 @@ from wgmap_agent.shared_gateway.placement import Worker
 
 # An upgrade of the distribution removes the Python on which a worker runs.
 RELEASE = f"{__version__}/{sys.implementation.cache_tag}"
+LATE_S = 2 * messages.HEARTBEAT_S  # without a report; then its tenants count as not served
 MAX_SILENCE_S = 60.0  # A worker that sends no report for this long is restarted.
 STOP_S = 20.0  # for a worker to stop a tenant
 RETRY_S = 0.25  # between two attempts to connect
@@ -58,6 +59,11 @@ class Workers:
         self._on_health = on_health
         self._clients: dict[Worker, _Client] = {}
         self._has_address: bool | None = None
+
+    def adopt(self, workers: Iterable[Worker]) -> None:
+        """Connect to installed workers, so that the role reaches them before any ``serve``."""
+        for worker in workers:
+            self._client(worker)
 
     def set_role(self, *, has_address: bool) -> None:
         """Tell all tenants whether the machine has the floating address, also future ones."""
@@ -269,7 +275,13 @@ class _Client:
 
     async def _read_reports(self, reader: asyncio.StreamReader, silence: asyncio.Timeout) -> None:
         while True:
-            line = await reader.readuntil()
+            overdue = asyncio.get_running_loop().call_later(
+                LATE_S, self._tell, self._told, NO_ANSWER
+            )
+            try:
+                line = await reader.readuntil()
+            finally:
+                overdue.cancel()
             self._on_report(msgspec.json.decode(line, type=Report))
             silence.reschedule(asyncio.get_running_loop().time() + MAX_SILENCE_S)
             self._save()
@@ -283,7 +295,7 @@ class _Client:
                 self._reported[slot] = messages.TenantReport(tenant.revision, health)
             else:
                 self._reported.pop(slot, None)
-        self._pass_on(slots)
+        self._pass_on(self._reported)  # After a late report, also the unchanged ones.
         for slot, stop in self._stopping.items():
             # A worker that follows older orders may be about to start the tenant.
             if report.serial >= stop.serial and slot not in self._reported:

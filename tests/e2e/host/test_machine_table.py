@@ -4,7 +4,6 @@ The first tests check each cell of the table "Machine of a shared gateway" in
 docs/internals/packet-filter.md.
 """
 
-import asyncio
 import errno
 import itertools
 import json
@@ -19,7 +18,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from ipaddress import IPv4Address, ip_network
 from pathlib import Path
-from types import SimpleNamespace
 from unittest.mock import DEFAULT, Mock, patch
 
 import msgspec
@@ -30,6 +28,7 @@ from support.calls import count_calls
 from support.connections import drain
 from support.frozen_rates import freeze_rates
 from support.netns import Namespace, Netbed, netbed, taken
+from support.sim import gateway_machine
 from support.waiting import TIMEOUT_S
 from wgmap.addresses import Endpoint
 from wgmap.checksum import internet_checksum
@@ -37,15 +36,13 @@ from wgmap.net.errors import NetworkError
 from wgmap.net.rawport import build_packet
 from wgmap.protocol import nat_probe
 from wgmap.protocol.shared_gateways import LOW_SLOTS, SLOTS, TenantBytes, ports_of
-from wgmap_agent.shared_gateway import machine_rules, neighbours, status, unanswered
+from wgmap_agent.shared_gateway import machine_rules, neighbours, unanswered
 from wgmap_agent.shared_gateway.addresses import HARDWARE_ADDRESS, link_of
 from wgmap_agent.shared_gateway.config import TenantsConfig
-from wgmap_agent.shared_gateway.core import Core
 from wgmap_agent.shared_gateway.machine_rules import FRAGMENT_BURST, Machine, Shares, Tenant
 from wgmap_agent.shared_gateway.machine_table import NAME, MachineTable
 from wgmap_agent.shared_gateway.placement import Worker
 from wgmap_agent.shared_gateway.slots import Slots
-from wgmap_agent.shared_gateway.supervisor import Supervisor
 from wgmap_agent.shared_gateway.tenant_elements import elements_of
 from wgmap_chaos.lab.namespace import socket_in
 
@@ -444,27 +441,16 @@ def test_a_tenant_gets_only_its_share_of_connections_and_fragments(site: Site) -
         assert whole == FRAGMENT_BURST // 2
 
 
-def test_the_status_notes_a_used_up_quota_of_the_machine_for_its_tenant_only(
-    site: Site, tmp_path: Path
-) -> None:
+def test_the_status_notes_a_used_up_quota_of_the_machine_for_its_tenant_only(site: Site) -> None:
     site.fit(shares=Shares(connections=40))
     site.listen(site.outside, 7000)
     site.send_as(ACME, 40000, INTERNET, b"new")
     for port in range(40000, 40020):
         site.send_as(BOLT, port, INTERNET, b"new")
-    supervisor = Mock(
-        _table=site.table,
-        _config=Mock(directory=tmp_path, gateway="shared", seat=1),
-        _core=Core(),
-        _floating=Mock(is_here=True),
-        _problems={},
-        _tenant_problems=lambda: [
-            (SimpleNamespace(id=each.id, name=each.id, slot=each.slot), "") for each in TENANTS
-        ],
-    )
-    asyncio.run(Supervisor._read_quota_notes(supervisor))
-    asyncio.run(Supervisor._write_status(supervisor))
-    shown = msgspec.json.decode((tmp_path / status.FILE).read_bytes(), type=status.MachineStatus)
+    machine = gateway_machine.GatewayMachine()
+    machine.give_list(gateway_machine.tenant(each.slot) for each in TENANTS)
+    machine.overview.set_quota_notes(site.table.read_quota_notes())
+    shown = machine.overview.status([])
     acme, bolt, core = shown.tenants
     [note] = bolt.notes
     assert "to 203.0.113.7 are dropped" in note.what

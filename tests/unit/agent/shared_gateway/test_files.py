@@ -1,6 +1,7 @@
 """A tenant's files follow from the list, but the servers cannot put just anything into them."""
 
 import os
+import sys
 import tomllib
 from pathlib import Path
 from unittest.mock import Mock
@@ -12,11 +13,10 @@ from wgmap.errors import ConfigError
 from wgmap.protocol import trust
 from wgmap.protocol.shared_gateways import ListedMember, ListedTenant, derive_keys
 from wgmap.wg.keys import PrivateKey
-from wgmap_agent.shared_gateway import files, sandbox, supervisor
+from wgmap_agent.shared_gateway import files, jobs, sandbox, workers
 from wgmap_agent.shared_gateway.config import TenantsConfig
-from wgmap_agent.shared_gateway.core import Core, Version
+from wgmap_agent.shared_gateway.core import Version
 from wgmap_agent.shared_gateway.slots import Slots
-from wgmap_agent.shared_gateway.supervisor import Supervisor
 
 KEY = PrivateKey.generate()
 THROWAWAY = PrivateKey.generate()
@@ -37,13 +37,8 @@ overlay = ["10.66.0.0/16"]
 """
 
 
-def make(
-    key: PrivateKey = KEY,
-    identity: str = IDENTITY,
-    domain: str = "wgmap",
-    max_age_hours: float | None = None,
-) -> files.Files:
-    tenant = ListedTenant(
+def listed(identity: str = IDENTITY, domain: str = "wgmap") -> ListedTenant:
+    return ListedTenant(
         id="a",
         name="acme",
         slot=0,
@@ -54,7 +49,15 @@ def make(
         domain=domain,
         members=(ListedMember(2, str(KEYS.control[2].public), identity),),
     )
-    return files.make_files(tenant, 2, key, (), max_age_hours)
+
+
+def make(
+    key: PrivateKey = KEY,
+    identity: str = IDENTITY,
+    domain: str = "wgmap",
+    max_age_hours: float | None = None,
+) -> files.Files:
+    return files.make_files(listed(identity, domain), 2, key, (), max_age_hours)
 
 
 def test_the_machines_enforced_max_age_is_written_to_each_tenants_configuration() -> None:
@@ -65,13 +68,13 @@ def test_the_machines_enforced_max_age_is_written_to_each_tenants_configuration(
 
 def test_the_version_of_a_refused_tenant_changes_with_the_machines_enforced_max_age() -> None:
     def version(max_age_hours: float | None) -> Version:
-        machine = Mock(_config=Mock(enforced_max_age_hours=max_age_hours), _next_plan=None)
-        listed = Mock(tenants=[Mock(id="a", slot=0, members=())])
-        plan = supervisor.Supervisor._make_plan(machine, listed, Mock(resolvers=()))
-        assert plan.refusals
-        return plan.version(0)
+        config = Mock(seat=2, enforced_max_age_hours=max_age_hours)
+        plan = jobs.Planner(config, PrivateKey.generate(), ()).plan(listed())
+        assert plan.refusal == "its keys do not follow from this machine's key"
+        return plan.version
 
-    assert version(None) == version(None) != version(12.0)
+    assert version(None) == version(None)
+    assert len({version(None).basis, version(12.0).basis, version(24.0).basis}) == 3
 
 
 def test_a_tenants_agent_is_configured_never_to_change_its_control_port() -> None:
@@ -110,28 +113,28 @@ def test_a_correctly_signed_certificate_with_an_invalid_field_is_rejected(
 
 
 def test_any_error_in_an_entry_refuses_only_its_tenant(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(files, "make_files", Mock(side_effect=[KeyError("\033"), {}]))
-    listed = Mock(tenants=[Mock(slot=0), Mock(slot=1)])
-    plan = Supervisor._make_plan(Mock(_next_plan=None), listed, Mock())
-    assert list(plan.contents) == [1]
-    assert plan.refusals[0].isprintable()
+    monkeypatch.setattr(files, "make_files", Mock(side_effect=KeyError("\033")))
+    plan = jobs.Planner(Mock(), KEY, ()).plan(listed())
+    assert "KeyError" in plan.refusal
+    assert plan.refusal.isprintable()
+    assert plan.files == {}
 
 
-def test_new_settings_and_a_new_release_need_a_restart(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_new_settings_change_the_digest_and_a_new_release_the_basis(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     before = files.digest(make())
     assert files.digest(make()) == before
     assert files.digest(make(domain="corp")) != before
-    plan = supervisor.Plan(Mock(), Mock(), {0: Mock(id="a")}, {0: make()}, {})
-    version = plan.version(0)
-    monkeypatch.setattr(supervisor, "__version__", "99")
-    assert plan.version(0) != version
+    planner = jobs.Planner(Mock(seat=2, enforced_max_age_hours=None), KEY, ())
+    version = planner.plan(listed()).version
+    assert version.digest == before
+    monkeypatch.setattr(jobs, "RELEASE", "99")
+    assert planner.plan(listed()).version.basis != version.basis
 
 
-def test_a_new_python_needs_a_restart(monkeypatch: pytest.MonkeyPatch) -> None:
-    plan = supervisor.Plan(Mock(), Mock(), {0: Mock(id="a")}, {0: make()}, {})
-    version = plan.version(0)
-    monkeypatch.setattr("sys.implementation.cache_tag", "cpython-399")
-    assert plan.version(0) != version
+def test_a_release_names_its_python() -> None:
+    assert str(sys.implementation.cache_tag) in workers.RELEASE
 
 
 def test_only_a_public_overlay_is_fixed_in_a_tenants_configuration() -> None:
@@ -163,13 +166,3 @@ def test_a_slot_gets_its_credentials_only_once(
     sandbox._link_files()
     assert (tmp_path / "0/agent.toml").read_text() == "old"
     assert (tmp_path / "0/state/trust.key").read_text() == "new"
-
-
-def test_a_change_of_certified_settings_empties_a_slot_unless_the_entry_is_refused() -> None:
-    core = Core()
-    installed = {0: Version("a", "files", "signer")}
-    core.on_list({0: Version("a", "other files")}, {0: "its certificate has another domain"})
-    assert core.removals(installed) == []
-    core.on_list({0: Version("a", "other files")}, {})
-    assert core.removals(installed) == [0]
-    assert core.starts(0, installed, {0}) == {}

@@ -1,0 +1,84 @@
+"""Sends a machine's reports to the map servers: soon after a change, and with each sample."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from math import inf
+
+from msgspec.structs import replace
+
+from wgmap.clock import now
+from wgmap.errors import TooFastError, UnavailableError
+from wgmap.protocol.shared_gateways import REPORT_INTERVAL_S, SeatReport, TenantBytes
+from wgmap_agent.shared_gateway.overview import Overview
+from wgmap_agent.shared_gateway.usage import Counters, GatewayUsage
+
+REPORT_GAP_S = 3.0  # at least, between two reports
+RETRY_S = 1.0
+LAST_REPORT_S = 10.0  # for repeating a report at the stop; systemd waits 15 s
+
+
+class Reporter:
+    """Decides when a report is due, and sends it. Its methods raise WgmapError."""
+
+    def __init__(
+        self,
+        overview: Overview,
+        usage: GatewayUsage,
+        send: Callable[[SeatReport], Awaitable[None]],
+        *,
+        is_restart: bool,
+    ) -> None:
+        self._overview = overview
+        self._usage = usage
+        self._send = send
+        self._reported: SeatReport | None = None  # without its counters
+        # After a restart, the first report waits until the running workers have told their health.
+        self._reported_at = now() if is_restart else -inf
+        self._counted_at = self._reported_at + REPORT_GAP_S - REPORT_INTERVAL_S
+
+    async def report_if_due(self, sample: Callable[[], Awaitable[None]], *, is_large: bool) -> None:
+        """Send a report if one is due. ``sample`` must give the kernel's counters to the usage."""
+        if now() >= self._counted_at + REPORT_INTERVAL_S:
+            await sample()
+            await self.report(self._usage.due(now(), is_large=is_large))
+            self._counted_at = now()
+        elif now() >= self._reported_at + REPORT_GAP_S and self._has_news():
+            # All counters would make a large entry in the servers' log.
+            await self.report(self._usage.ended())
+
+    def _has_news(self) -> bool:
+        report = self._overview.report()
+        if report is not self._reported and report == self._reported:
+            self._reported = report  # The next comparison is then one of identity.
+        return report is not self._reported or bool(self._usage.ended())
+
+    async def report(self, counters: Counters) -> None:
+        """Send a report with these counters."""
+        report = self._overview.report()
+        await self._send(replace(report, counters=dict(counters)))
+        self._reported = report
+        self._reported_at = now()
+        self._usage.on_reported(counters)
+
+
+async def report_remaining(
+    usage: GatewayUsage,
+    report: Callable[[dict[str, TenantBytes]], Awaitable[None]],
+    *,
+    is_large: bool,
+) -> None:
+    """Send the last reports of a stopping machine, one for each epoch. Raises WgmapError.
+
+    A reboot would lose the counters. In a large cluster they hold minutes of traffic, so a report
+    that fails, as during the servers' election, is repeated for up to LAST_REPORT_S.
+    """
+    deadline = now() + LAST_REPORT_S
+    while True:
+        try:
+            await report(usage.remaining())
+        except (UnavailableError, TooFastError):
+            if not is_large or now() >= deadline:
+                raise
+            await asyncio.sleep(RETRY_S)
+        if not usage.remaining():
+            return

@@ -1,0 +1,68 @@
+"""When a shared gateway's machine sends reports, and the last ones of a machine that stops."""
+
+from contextlib import suppress
+from unittest.mock import AsyncMock
+
+import pytest
+
+from support.sim.gateway_machine import GatewayMachine, tenant
+from wgmap.errors import TooFastError, UnavailableError
+from wgmap.protocol.shared_gateways import SeatReport, TenantBytes
+from wgmap_agent.shared_gateway import reports
+from wgmap_agent.shared_gateway.usage import GatewayUsage
+
+
+async def test_a_report_follows_news_after_a_gap_and_otherwise_only_a_sample(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    machine = GatewayMachine()
+    monkeypatch.setattr(reports, "now", lambda: machine.now)
+    sent: dict[float, SeatReport] = {}
+
+    async def send(report: SeatReport) -> None:
+        sent[machine.now] = report
+
+    usage = GatewayUsage()
+    reporter = reports.Reporter(machine.overview, usage, send, is_restart=False)
+    sample = AsyncMock()
+    for second in range(32):
+        if second == 1:
+            machine.give_list([tenant(0)])
+        elif second == 10:
+            machine.core.on_health(machine.now, 0, "", ())  # This is no news.
+        elif second == 15:
+            machine.overview.has_address = True
+        elif second == 20:
+            usage.on_removal({"former": TenantBytes("last", exit_in=1)})
+        await reporter.report_if_due(sample, is_large=False)
+        machine.run(1)
+    assert list(sent) == [0, 3, 15, 20, 30]
+    assert sent[3] == SeatReport(slots=(0,))
+    assert sent[20].counters.keys() == {"former"}
+    assert sample.await_count == 2
+
+
+@pytest.mark.parametrize(
+    ("is_large", "patience_s", "delivered"),
+    [(True, 60.0, ["flushed", "running"]), (True, 0.0, []), (False, 60.0, [])],
+)
+async def test_only_a_large_clusters_machine_repeats_its_last_report_until_the_deadline(
+    is_large: bool, patience_s: float, delivered: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reports, "RETRY_S", 0.0)
+    monkeypatch.setattr(reports, "LAST_REPORT_S", patience_s)
+    usage = GatewayUsage()
+    usage.on_sample(0.0, {"acme": TenantBytes("flushed", gateway_in=5)})
+    usage.on_sample(1.0, {"acme": TenantBytes("running", gateway_in=7)})
+    failures = [UnavailableError("no leader"), TooFastError("the seat's quota", 1)]
+    epochs: list[str] = []
+
+    async def report(counters: dict[str, TenantBytes]) -> None:
+        if failures:
+            raise failures.pop()
+        epochs.append(counters["acme"].epoch)
+        usage.on_reported(counters)
+
+    with suppress(UnavailableError, TooFastError):
+        await reports.report_remaining(usage, report, is_large=is_large)
+    assert epochs == delivered
