@@ -1,13 +1,13 @@
 """Three tenants with the same addresses on one pair of machines, from the set-up to a deletion.
 
 Each has a phone and a host. ``acme`` and ``evil`` have the exit, and ``acme`` is signed.
-So ``acme`` has a worker of its own, and the other two share one.
-The tests share one lab.
+So ``basic`` and ``evil`` share a worker. The tests share one lab.
 """
 
 import fcntl
 import itertools
 import json
+import os
 import signal
 import socket
 import struct
@@ -28,14 +28,17 @@ import pytest
 from support.builders.policies import rule
 from support.connections import Outcome, attempt, drain, listening, never_limit_icmp, open_socket
 from support.lab import enlarge_cluster, execute, program, running_lab
-from support.signals import kill, kill_remaining
+from support.signals import kill
 from support.waiting import TIMEOUT_S, wait_until
 from wgmap.clock import now
+from wgmap.errors import WgmapError
 from wgmap.protocol import trust
 from wgmap.protocol.shared_gateways import derive_keys
 from wgmap.wg.keys import PrivateKey, PublicKey
-from wgmap_agent.shared_gateway import messages, neighbours
+from wgmap_agent.host import control_client
+from wgmap_agent.shared_gateway import neighbours
 from wgmap_agent.shared_gateway.addresses import HARDWARE_ADDRESS, link_of
+from wgmap_agent.shared_gateway.core import Version
 from wgmap_agent.shared_gateway.hosted import SPLIT_BRAIN
 from wgmap_agent.shared_gateway.list_copy import JOURNAL_FILE, LIST_FILE
 from wgmap_agent.shared_gateway.machine_rules import COUNTERS
@@ -84,6 +87,20 @@ NO_INITIATIONS = f"""table ip idle {{
         ip daddr {FLOATING} meta l4proto udp @th,64,8 1 drop
     }}
 }}"""
+# It prints the statements that succeed, each tried in a copy of the worker's process.
+TRY_AS_WORKER = """
+import ctypes, socket, subprocess
+from wgmap_agent.shared_gateway.syscalls import *
+for statement in sys.argv[1:]:
+    if os.fork() == 0:
+        try:
+            exec(statement)
+            print(statement, flush=True)
+        except OSError:
+            pass
+        os._exit(0)
+    assert os.wait()[1] == 0
+"""
 # Two LANs. The lab's devices are behind 192.168.1.0/24.
 EAST = "192.168.88"
 WEST = "192.168.178"
@@ -205,18 +222,44 @@ def is_holder(machine: Machine, tenant: str) -> bool:
     return bool(status["group"]["holds"])
 
 
-def wait_for_new_agent(machine: Machine, tenant: str, old_pid: int | None) -> None:
-    def is_active() -> bool:
-        status = observation.agent_status(machine.socket(tenant)) or {}
-        return bool(status.get("settled") and (status["gateway"] or {}).get("is_active"))
-
-    wait_until(lambda: machine.pid(tenant) not in (None, old_pid), machine.describe)
-    wait_until(is_active, machine.describe)
+def is_active(machine: Machine, tenant: str) -> bool:
+    status = observation.agent_status(machine.socket(tenant)) or {}
+    return bool((status.get("gateway") or {}).get("is_active"))
 
 
-def resolver_pids(machine: Machine) -> dict[str, int | None]:
-    """Return the process ID of each tenant's dnsmasq, which changes with its files or its slot."""
-    return {tenant: machine.pid(tenant, "resolver") for tenant in TENANTS}
+def wait_for_new_agent(machine: Machine, tenant: str, old_thread: int | None) -> None:
+    def is_settled() -> bool:
+        return bool((observation.agent_status(machine.socket(tenant)) or {}).get("settled"))
+
+    wait_until(lambda: tenant in machine.problems(), machine.describe)
+    wait_until(lambda: machine.thread(tenant) not in (None, old_thread), machine.describe)
+    wait_until(lambda: is_settled() and is_active(machine, tenant), machine.describe)
+
+
+def wait_for_new_resolver(machine: Machine, tenant: str, old_pid: int | None) -> None:
+    wait_until(lambda: machine.pid(tenant, "resolver") not in (None, old_pid), machine.describe)
+
+
+def programs_of(machine: Machine, tenant: str) -> dict[int, str]:
+    """Return the names of a tenant's dnsmasq and wireguard-go processes, by process ID."""
+    names = {}
+    for pid in machine.namespace_of(tenant).pids():
+        with suppress(psutil.NoSuchProcess):
+            names[pid] = psutil.Process(pid).name()
+    return {pid: name for pid, name in names.items() if name in ("dnsmasq", "wireguard-go")}
+
+
+def restart_agent(machine: Machine, tenant: str) -> None:
+    """Stop a tenant's agent, so that its worker starts it again."""
+    with suppress(WgmapError):  # It hangs up without an answer.
+        control_client.request(machine.socket(tenant), {"op": "stop"})
+
+
+def succeeding(machine: Machine, program: str, commands: list[str]) -> list[str]:
+    """Return those commands that succeed with the rights of one of evil's programs."""
+    script = 'for command; do $command > /dev/null && echo "$command"; done'
+    done = execute(*machine.as_program("evil", program, "sh", "-c", script, "sh", *commands))
+    return done.stdout.splitlines()
 
 
 def show_tenants(machine: Machine) -> tuple[int, str]:
@@ -298,22 +341,82 @@ def test_root_in_a_tenants_namespace_reaches_only_the_tenants_exit(gateway: Shar
 
 
 @pytest.mark.guarantee
-def test_a_tenant_has_only_its_own_files_and_processes(gateway: SharedGateway) -> None:
+def test_a_signed_tenant_is_alone_in_its_worker(gateway: SharedGateway) -> None:
     machine = holder(gateway)
-    neighbour = machine.pid("acme")
+    assert machine.pid("basic") == machine.pid("evil") != machine.pid("acme")
+    shared, alone = (
+        {line.split()[4] for line in Path(f"/proc/{pid}/mountinfo").read_text().splitlines()}
+        for pid in (machine.pid("evil"), machine.pid("acme"))
+    )
+    networks = {tenant: f"/run/worker/{machine.slot(tenant)}/netns" for tenant in TENANTS}
+    # A worker keeps no other worker's mounts, not even hidden ones.
+    assert not any(path.startswith(str(machine.directory)) for path in shared | alone)
+    assert [tenant for tenant in TENANTS if networks[tenant] in alone] == ["acme"]
+    assert [tenant for tenant in TENANTS if networks[tenant] in shared] == ["basic", "evil"]
+
+
+@pytest.mark.guarantee
+def test_code_in_a_worker_reaches_no_other_worker_and_not_the_machine(
+    gateway: SharedGateway,
+) -> None:
+    machine = holder(gateway)
+    other = machine.pid("acme")
+    assert machine.supervisor is not None
+    foreign = machine.directory / str(machine.slot("acme"))
+    key_file = machine.config.with_suffix(".key")
+    allowed = [
+        f"confinement.enter_agent({machine.slot('basic')}); open('/run/tenant/gateway.key')",
+        f"os.kill({machine.pid('basic', 'resolver')}, 0)",
+        "assert [name for _, name in socket.if_nameindex()] == ['lo']",
+    ]
+    forbidden = [
+        f"open('{key_file}')",
+        f"open('{foreign}/gateway.key')",
+        f"open('{foreign.resolve()}/gateway.key')",
+        f"os.listdir('/run/worker/../{foreign.resolve().parent.name}')",
+        f"os.listdir('/run/worker/{foreign.name}')",
+        f"open('{NETNS_ROOT / machine.namespace_of('acme').name}')",
+        f"open('/proc/{other}/mem')",
+        f"os.listdir('/proc/{other}/root')",
+        f"open('/proc/{other}/ns/user')",
+        f"open('/proc/{machine.pid('acme', 'resolver')}/ns/net')",
+        f"os.kill({other}, 0)",
+        f"os.kill({machine.pid('acme', 'resolver')}, 0)",
+        f"os.kill({machine.supervisor.pid}, 0)",
+        f"setns(os.pidfd_open({other}), CLONE_NEWNET)",
+        f"setns(os.pidfd_open({machine.supervisor.pid}), CLONE_NEWNET)",
+        f"os.setuid({2 * 100 + 1})",  # the first user beyond the worker's
+        "open('/run/worker/orders.json', 'a')",
+        "os.unlink('/run/worker/socket')",
+        f"open('/run/worker/{machine.slot('evil')}/version', 'a')",
+        "open('/proc/sys/user/max_user_namespaces', 'wb', 0).write(b'1')",
+        "unshare(CLONE_NEWUSER)",
+        "mount_tmpfs(Path('/run/tenant'), '')",
+        "unmount(Path('/run'))",
+        "set_read_only(Path('/run/worker'), False)",
+        "os.chroot('/run')",
+        "os.listdir('/sys/class')",
+        "open('/tmp/planted', 'x')",
+    ]
+    done = execute(*machine.as_worker("evil", TRY_AS_WORKER, *allowed, *forbidden))
+    assert done.stdout.splitlines() == allowed, done.stderr
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.guarantee
+def test_a_tenants_programs_have_only_its_own_files_and_processes(gateway: SharedGateway) -> None:
+    machine = holder(gateway)
+    # These are the rights of wireguard-go. The tenant basic is in the same worker.
     allowed = [
         "cat /run/tenant/gateway.key",
         "touch /run/tenant/state/file",
+        f"kill -0 {machine.thread('evil')}",
         "nft list tables",
     ]
     forbidden = [
         f"cat {machine.config.with_suffix('.key')}",
-        f"cat {machine.directory}/{machine.slot('acme')}/gateway.key",
-        f"cat /proc/{neighbour}/root/run/tenant/gateway.key",
-        f"kill -0 {neighbour}",
-        f"kill -0 {machine.pid('evil')}",
-        f"cat /run/worker/{machine.slot('basic')}/gateway.key",
-        f"nsenter --net --target {neighbour} true",
+        f"head -c0 /proc/{machine.thread('evil')}/mem",
+        "test -e /run/worker/orders.json",
         "unshare --user true",
         "unshare --net true",
         "umount --lazy /run",
@@ -322,19 +425,40 @@ def test_a_tenant_has_only_its_own_files_and_processes(gateway: SharedGateway) -
         "test -w /run/tenant/agent.toml",
         "fallocate --length 20M /run/tenant/state/file",
     ]
-    script = 'for command; do $command > /dev/null && echo "$command"; done'
-    done = execute(
-        *machine.as_program("evil", "agent", "sh", "-c", script, "sh", *allowed, *forbidden)
-    )
-    assert done.stdout.splitlines() == allowed, done.stderr
+    for tenant in ("acme", "basic"):
+        forbidden.append(f"cat {machine.directory}/{machine.slot(tenant)}/gateway.key")
+        for neighbour in (machine.thread(tenant), *programs_of(machine, tenant)):
+            forbidden += [
+                f"cat /proc/{neighbour}/root/run/tenant/gateway.key",
+                f"kill -0 {neighbour}",
+                f"nsenter --net --target {neighbour} true",
+            ]
+    assert succeeding(machine, "agent", [*allowed, *forbidden]) == allowed
 
 
 @pytest.mark.guarantee
-def test_the_kernel_charges_a_namespace_to_its_own_user(gateway: SharedGateway) -> None:
-    agent = psutil.Process(holder(gateway).pid("evil"))
-    with Path(f"/proc/{agent.pid}/ns/user").open("rb") as namespace:
+def test_dnsmasq_has_a_user_of_its_own_and_sees_no_key(gateway: SharedGateway) -> None:
+    machine = holder(gateway)
+    resolver = machine.pid("evil", "resolver")
+    allowed = ["cat /run/tenant/dnsmasq.conf", f"kill -0 {resolver}"]
+    forbidden = [
+        "cat /run/tenant/gateway.key",
+        "cat /run/tenant/control.key",
+        "ls /run/tenant/state",
+        "nft list tables",
+        f"kill -0 {machine.pid('evil')}",
+        f"kill -0 {machine.thread('evil')}",
+        f"kill -0 {machine.pid('basic', 'resolver')}",
+    ]
+    assert succeeding(machine, "resolver", [*allowed, *forbidden]) == allowed
+
+
+@pytest.mark.guarantee
+def test_the_kernel_charges_a_namespace_to_its_workers_user(gateway: SharedGateway) -> None:
+    worker = psutil.Process(holder(gateway).pid("evil"))
+    with Path(f"/proc/{worker.pid}/ns/user").open("rb") as namespace:
         (owner,) = struct.unpack("I", fcntl.ioctl(namespace, NS_GET_OWNER_UID, bytes(4)))
-    assert owner == agent.uids().real != 0
+    assert owner == worker.uids().real != 0
 
 
 @pytest.mark.guarantee
@@ -387,30 +511,76 @@ def test_the_machine_shows_the_notes_of_a_tenants_agent_and_stays_healthy(
     assert "IPv6" not in output
 
 
-def test_an_upgrade_and_a_crash_lose_no_packet(gateway: SharedGateway) -> None:
+def test_an_upgrade_and_a_crashed_resolver_lose_no_packet(gateway: SharedGateway) -> None:
     machine = holder(gateway)
-    pids = {tenant: machine.pid(tenant) for tenant in TENANTS}
-    orders = (machine.directory / str(machine.slot("acme"))).resolve().with_name(messages.ORDERS)
-    resolvers = resolver_pids(machine)
+    threads = {tenant: machine.thread(tenant) for tenant in TENANTS}
+    directory = machine.directory / str(machine.slot("acme"))
+    version, orders = directory / "version", directory / "../orders.json"
+    resolver = machine.pid("basic", "resolver")
     with no_loss(gateway, *TENANTS):
         machine.stop()
+        installed = Version(*version.read_text().split(" "))
+        version.write_text(" ".join(installed._replace(basis="former-release")))
         orders.write_text(json.dumps(json.loads(orders.read_text()) | {"release": "former"}))
-        kill(pids["evil"], resolvers["basic"])
+        kill(resolver)
+        wait_for_new_resolver(machine, "basic", resolver)
         machine.start()
-        for tenant in TENANTS:
-            wait_for_new_agent(machine, tenant, pids[tenant])
-        wait_until(lambda: machine.pid("basic", "resolver"), machine.describe)
-    assert machine.pid("evil", "resolver") == resolvers["evil"]
+        wait_for_new_agent(machine, "acme", threads["acme"])
+    assert machine.thread("basic") == threads["basic"]
 
 
-def test_a_tenant_that_is_not_served_is_named_and_repaired(gateway: SharedGateway) -> None:
-    reason = NO_ANSWER.complaint
+@pytest.mark.guarantee
+def test_a_killed_worker_loses_no_packet_and_no_name(gateway: SharedGateway) -> None:
+    machine = holder(gateway)
+    tenants = "basic", "evil"
+    gateway.wait_until_serving(*TENANTS)
+    threads = {tenant: machine.thread(tenant) for tenant in TENANTS}
+    worker = machine.pid("evil")
+    programs = [programs_of(machine, tenant) for tenant in tenants]
+    with no_loss(gateway, *TENANTS):
+        machine.stop()  # In a lab, only the supervisor starts the next worker.
+        kill(worker)
+        for tenant in tenants:
+            assert gateway.phones[tenant].run("getent", "ahostsv4", PUBLIC_NAME).split()[0] == WEB
+        machine.start()
+        for tenant in tenants:
+            wait_for_new_agent(machine, tenant, threads[tenant])
+        gateway.wait_until_serving(*TENANTS)
+    assert [programs_of(machine, tenant) for tenant in tenants] == programs
+    assert machine.thread("acme") == threads["acme"]
+
+
+@pytest.mark.guarantee
+def test_an_exception_in_one_tenant_spares_its_neighbour(gateway: SharedGateway) -> None:
+    machine = holder(gateway)
+    threads = {tenant: machine.thread(tenant) for tenant in TENANTS}
+    config = machine.directory / str(machine.slot("evil")) / "agent.toml"
+    text = config.read_text()
+    with no_loss(gateway, *TENANTS):
+        config.write_text("[")
+        restart_agent(machine, "evil")
+        wait_until(lambda: "agent.toml" in machine.problems()["evil"], machine.describe)
+        assert machine.is_registered("basic")
+        config.write_text(text)
+        wait_for_new_agent(machine, "evil", threads["evil"])
+    assert machine.thread("basic") == threads["basic"]
+
+
+@pytest.mark.guarantee
+def test_a_frozen_tenant_is_named_and_repaired_and_spares_its_neighbour(
+    gateway: SharedGateway,
+) -> None:
+    reason = "its agent does not answer"
     with no_loss(gateway, "acme", "basic"):
         for machine in gateway.machines:
-            frozen = machine.pid("evil")
-            assert frozen is not None
-            psutil.Process(frozen).suspend()
+            # The next thread waits in the kernel for a writer, where nothing can interrupt it.
+            config = machine.directory / str(machine.slot("evil")) / "agent.toml"
+            config.unlink()
+            os.mkfifo(config, 0o644)
+            restart_agent(machine, "evil")
         wait_until(lambda: holder(gateway).problems()["evil"] == reason, gateway.describe)
+        phone = gateway.phones["basic"]
+        assert phone.run("getent", "ahostsv4", HOST_NAME).split()[0] == HOST
         code, text = show_tenants(holder(gateway))
         assert code == 1
         assert reason in text
@@ -422,10 +592,20 @@ def test_a_tenant_that_is_not_served_is_named_and_repaired(gateway: SharedGatewa
         wait_until(is_named_by_server, lambda: gateway.lab.wgmap("status", check=False))
         assert "no active machine" not in gateway.lab.wgmap("status")
         for machine in gateway.machines:
-            agent = machine.pid("evil")
             machine.namespace_of("evil").ip("link", "delete", "eth0")
-            kill_remaining([agent])
         reconnect(gateway, "evil")
+
+
+def test_a_frozen_worker_is_named_and_loses_no_packet(gateway: SharedGateway) -> None:
+    machine = holder(gateway)
+    gateway.wait_until_serving(*TENANTS)
+    worker = psutil.Process(machine.pid("evil"))
+    expected = {"acme": "", "basic": NO_ANSWER.complaint, "evil": NO_ANSWER.complaint}
+    with no_loss(gateway, *TENANTS):
+        worker.suspend()
+        wait_until(lambda: machine.problems() == expected, machine.describe)
+        worker.resume()
+        gateway.wait_until_serving(*TENANTS)
 
 
 def reconnect(gateway: SharedGateway, tenant: str) -> None:
@@ -439,7 +619,7 @@ def reconnect(gateway: SharedGateway, tenant: str) -> None:
 def test_a_namespace_with_too_many_neighbours_is_replaced(gateway: SharedGateway) -> None:
     standby = next(machine for machine in gateway.machines if machine is not holder(gateway))
     gateway.wait_until_serving(*TENANTS)
-    pids = resolver_pids(standby)
+    threads = {tenant: standby.thread(tenant) for tenant in TENANTS}
     evil = standby.namespace_of("evil")
     # Permanent entries take no space from the other namespaces of the machine that runs this test.
     lines = (
@@ -447,10 +627,10 @@ def test_a_namespace_with_too_many_neighbours_is_replaced(gateway: SharedGateway
         for number in range(8 * neighbours.SHARE)
     )
     evil.run("ip", "-batch", "-", text="\n".join(lines), check=False)  # The link may go meanwhile.
-    wait_until(lambda: resolver_pids(standby)["evil"] not in (None, pids["evil"]), standby.describe)
+    wait_until(lambda: standby.thread("evil") not in (None, threads["evil"]), standby.describe)
     gateway.wait_until_serving(*TENANTS)
     assert len(evil.ip("neighbour", "show").splitlines()) == 1
-    assert [name for name, pid in resolver_pids(standby).items() if pid != pids[name]] == ["evil"]
+    assert [tenant for tenant in TENANTS if standby.thread(tenant) != threads[tenant]] == ["evil"]
 
 
 def renew(gateway: SharedGateway) -> None:
@@ -468,11 +648,11 @@ def renew(gateway: SharedGateway) -> None:
 
 
 def test_renewals_restart_nothing_and_lose_no_packet(gateway: SharedGateway) -> None:
-    pids = [resolver_pids(machine) for machine in gateway.machines]
+    threads = [machine.thread("acme") for machine in gateway.machines]
     with no_loss(gateway, "acme"):
         renew(gateway)
         renew(gateway)
-    assert [resolver_pids(machine) for machine in gateway.machines] == pids
+    assert [machine.thread("acme") for machine in gateway.machines] == threads
 
 
 @pytest.mark.guarantee
@@ -484,7 +664,7 @@ def test_a_tenant_that_is_listed_as_unsigned_keeps_no_trusted_key(gateway: Share
         return {(slot / name).read_text() for name in ("gateway.key", "state/data.key")}
 
     trusted = read_keys()
-    agent = standby.pid("acme")
+    agent = standby.thread("acme")
     standby.stop()
     listed = json.loads((standby.directory / LIST_FILE).read_text())
     entry = next(each for each in listed["tenants"] if each["name"] == "acme")
@@ -499,7 +679,7 @@ def test_a_tenant_that_is_listed_as_unsigned_keeps_no_trusted_key(gateway: Share
     try:
         standby.start()
         wait_until(lambda: "acme" in standby.problems(), standby.describe)
-        wait_until(lambda: standby.pid("acme") not in (None, agent), standby.describe)
+        wait_until(lambda: standby.thread("acme") not in (None, agent), standby.describe)
         wait_until((slot / "state/data.key").exists, standby.describe)
         assert read_keys().isdisjoint(trusted)
     finally:
@@ -569,18 +749,19 @@ def test_a_floating_address_on_neither_machine_is_an_outage(gateway: SharedGatew
 def test_no_tenant_is_removed_while_the_map_servers_are_down(gateway: SharedGateway) -> None:
     machine = holder(gateway)
     server = str(gateway.lab.file.servers[0].underlay)
-    pids = [machine.pid(tenant) for tenant in TENANTS]
-    version = machine.directory / str(max(map(machine.slot, TENANTS))) / "version"
-    current = version.read_text()
+    threads = [machine.thread(tenant) for tenant in TENANTS]
+    worker = machine.pid("acme")
     with no_loss(gateway, *TENANTS):
         kill(*gateway.lab.pids("ms1"))
         machine.stop()
-        version.write_text(f"{current}-former")
+        kill(worker)
         machine.start()
         # This repair shows that the new supervisor has compared all slots with its list.
-        wait_until(lambda: version.read_text() == current, machine.describe)
+        wait_until(lambda: "acme" in machine.problems(), machine.describe)
+        wait_until(lambda: machine.thread("acme") not in (None, threads[0]), machine.describe)
+        wait_until(lambda: is_active(machine, "acme"), machine.describe)
         wait_until(lambda: server in show_tenants(machine)[1], machine.describe)
-    assert [machine.pid(tenant) for tenant in TENANTS] == pids
+    assert [machine.thread(tenant) for tenant in TENANTS[1:]] == threads[1:]
     gateway.lab.start_servers()
     wait_until(lambda: show_tenants(machine)[0] == 0, machine.describe)
 
@@ -689,14 +870,14 @@ def test_two_stock_routers_keep_their_lans(gateway: SharedGateway, tmp_path: Pat
 def replace_namespaces(gateway: SharedGateway, tenant: str) -> None:
     """Let both machines lose a tenant's state at the same time, as in a power failure."""
     active = holder(gateway)
-    old_pid = active.pid(tenant)
+    old_thread = active.thread(tenant)
     link = link_of(active.slot(tenant))
     for machine in gateway.machines:
         machine.stop()
         machine.namespace.ip("link", "delete", link.name)
     for machine in gateway.machines:
         machine.start()
-    wait_for_new_agent(active, tenant, old_pid)
+    wait_for_new_agent(active, tenant, old_thread)
 
 
 def answers_ping(client: End, server: End) -> bool:
