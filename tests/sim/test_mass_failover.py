@@ -9,7 +9,7 @@ from collections import Counter, deque
 from dataclasses import replace
 from ipaddress import IPv4Address, IPv6Address, ip_network
 from types import SimpleNamespace
-from typing import cast
+from typing import Any
 
 import pytest
 from msgspec import structs
@@ -21,7 +21,6 @@ from wgmap.lisp.messages import LISP_PORT
 from wgmap.protocol.shared_gateways import SLOTS
 from wgmap_agent.core.context import Context
 from wgmap_agent.core.control.holding import Holding
-from wgmap_agent.core.control.servers import Servers
 from wgmap_agent.core.hosting import Hosting
 from wgmap_agent.core.settings import Settings
 from wgmap_agent.core.types import Attachment, Group, Saved
@@ -63,9 +62,9 @@ class Member:
         self._context = Context(HOSTED, fleet.rng, 0.0)
         self._timer = Timer(fleet.world, self._on_timer)
         known = [SimpleNamespace(info=SimpleNamespace(control_address=SERVER))]
-        servers = SimpleNamespace(all=known, responsive=lambda _: known, postpone_poll=id)
+        servers: Any = SimpleNamespace(all=known, responsive=lambda _: known, postpone_poll=id)
         saved = replace(Saved(), is_holder=is_holder)
-        self.holding = Holding(self._context, GROUP, saved, Attachment(), cast("Servers", servers))
+        self.holding = Holding(self._context, GROUP, saved, Attachment(), servers)
         self.holding.start(fleet.world.now)
         self.flush()
 

@@ -17,7 +17,7 @@ from support.sim.agents.network import ALWAYS, Fault
 from wgmap.identifiers import DEFAULT_TENANT
 from wgmap.protocol import extension, holding
 from wgmap.protocol.holding import SILENCE_S
-from wgmap_agent.core.control.holding import MAX_RETRY_S, QUIET_RECENT_S, REFRESH_S, CHECK_S
+from wgmap_agent.core.control.holding import CHECK_S, MAX_RETRY_S, QUIET_RECENT_S, REFRESH_S
 from wgmap_agent.core.hosting import Hosting
 from wgmap_agent.core.settings import Settings
 from wgmap_cluster.state.commands import Command, Done, Hold, SetSuspended, SuspendTenant, decode
