@@ -4,10 +4,11 @@
     gw2        192.0.2.21    seat 2, with plain processes, because the guest has only one systemd
     upstream   192.0.2.253   their router, which stands for the Internet and its DNS
 
-All tenants have the same addresses.
+All tenants have the same addresses. On web1, each worker has two slots.
 """
 
 import json
+import os
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -18,7 +19,9 @@ from packaged.site import Host, Machine, Site
 from support.waiting import wait_until
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent import paths
-from wgmap_agent.shared_gateway.launcher import PROGRAMS
+from wgmap_agent.shared_gateway.messages import worker_directory
+from wgmap_agent.shared_gateway.placement import Worker, worker_of
+from wgmap_agent.shared_gateway.units import RUNTIME_UNITS, unit_of
 
 FLOATING = "192.0.2.101"
 PUBLIC = "203.0.113.53"
@@ -26,6 +29,8 @@ HOST = "10.77.0.1"
 RESOLVER = "10.77.128.1"
 LANS = "192.168.1.0/24", "192.168.2.0/24"  # The first is behind each tenant's device.
 SHARES = {"packets_per_s": 200, "connections": 256}
+TENANTS_PER_WORKER = 2
+FIRST_UID = 1_900_000_000
 STANDBY_CONFIG = Path("/run/gw2.toml")
 STANDBY_DIRECTORY = Path("/run/gw2")
 CERTIFICATE = "/etc/wgmap/api.crt"
@@ -39,8 +44,13 @@ class Tenant:
     device: Machine
 
     @property
-    def units(self) -> list[str]:
-        return [f"wgmap-tenant-{program}@{self.slot}" for program in PROGRAMS]
+    def worker(self) -> Worker:
+        """The tenant's worker on web1."""
+        return worker_of(self.slot, TENANTS_PER_WORKER, is_signed=False)
+
+    @property
+    def unit(self) -> str:
+        return unit_of(self.worker)
 
     @property
     def inside(self) -> Machine:
@@ -75,7 +85,8 @@ class Pair:
             role = f"--role gateway --gateway edge --seat {seat}"
             token = self.site.wgmap(f"token create edge-{seat} {role}")
             Path(f"/run/edge-{seat}.token").write_text(token)
-        paths.TENANTS_CONFIG.write_text(tomli_w.dumps(SHARES))
+        settings = SHARES | {"tenants_per_worker": TENANTS_PER_WORKER}
+        paths.TENANTS_CONFIG.write_text(tomli_w.dumps(settings))
         self._enable(self.first, 1, paths.TENANTS_CONFIG)
         self.move_to(self.first)
 
@@ -138,18 +149,31 @@ class Pair:
 
         wait_until(is_served, lambda: str(self.status(directory)))
 
-    def agent_pid(self, tenant: Tenant) -> int:
-        """Return the process ID of a tenant's agent on web1, or 0."""
-        return int(self.first.run(f"systemctl show --value --property=MainPID {tenant.units[0]}"))
+    def worker_pid(self, tenant: Tenant) -> int:
+        """Return the process ID of a tenant's worker on web1, or 0."""
+        return int(self.first.run(f"systemctl show --value --property=MainPID {tenant.unit}"))
+
+    def control_group(self, tenant: Tenant) -> Path:
+        """Return the directory of the control group of a tenant's worker on web1."""
+        name = self.first.run(f"systemctl show --value --property=ControlGroup {tenant.unit}")
+        return Path(f"/sys/fs/cgroup{name.strip()}")
 
     def remains(self, tenant: Tenant) -> list[str]:
         """Return the kinds of a tenant's resources that still exist on web1."""
         run = self.first.run
+        worker = tenant.worker
+        ids = worker.machine_ids(FIRST_UID)
+        users = ids[worker.agent_id(tenant.slot)], ids[worker.resolver_id(tenant.slot)]
+        directory = worker_directory(paths.TENANTS, worker.name)
         found = {
-            "units": run(f"systemctl list-units --all --no-legend wgmap-tenant-*@{tenant.slot}.*"),
-            "processes": run(f"pgrep --uid {1_900_000_000 + tenant.slot}", check=False),
-            "namespace": Path("/run/netns", tenant.inside.name).exists(),
+            "worker": run(f"systemctl list-units --all --no-legend {tenant.unit}*")
+            or (RUNTIME_UNITS / f"{tenant.unit}.d").exists()
+            or directory.exists(),
+            "processes": run(f"ps -Lo tid= --user {users[0]},{users[1]}", check=False),
+            "namespace": os.path.lexists(Path("/run/netns", tenant.inside.name)),
             "link": f"wgmap-t{tenant.slot}@" in run("ip link"),
-            "files": (paths.TENANTS / str(tenant.slot)).exists(),
+            "files": any(
+                os.path.lexists(top / str(tenant.slot)) for top in (paths.TENANTS, directory)
+            ),
         }
         return [kind for kind, thing in found.items() if thing]

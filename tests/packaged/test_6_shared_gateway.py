@@ -1,6 +1,7 @@
 """Three tenants with the same addresses share a gateway, from its setup to the package's removal.
 
-The tests build on each other. Only the counted bytes pass the exit of the first tenant.
+The first two tenants share a worker. The tests build on each other.
+Only the counted bytes pass the exit of the first tenant.
 """
 
 import asyncio
@@ -28,8 +29,11 @@ from support.connections import Outcome, attempt, drain, listening, open_socket
 from support.flows import flow
 from support.waiting import TIMEOUT_S, eventually, wait_until
 from wgmap_agent import paths
+from wgmap_agent.shared_gateway import budget
 from wgmap_agent.shared_gateway.addresses import link_of
 from wgmap_agent.shared_gateway.files import SOCKET
+from wgmap_agent.shared_gateway.messages import ORDERS, WORKERS
+from wgmap_agent.shared_gateway.sandbox import WORKER_HOME
 from wgmap_chaos.lab import observation, shell
 
 pytestmark = pytest.mark.netns
@@ -90,8 +94,8 @@ def wait_for_exit_bytes(pair: Pair, sent: int, received: int) -> None:
     wait_until(lambda: totals() == (sent, received), lambda: str(totals()))
 
 
-def wait_for_new_agent(pair: Pair, tenant: Tenant, old_pid: int) -> None:
-    wait_until(lambda: pair.agent_pid(tenant) not in (0, old_pid), "a new agent")
+def wait_for_new_worker(pair: Pair, tenant: Tenant, old_pid: int) -> None:
+    wait_until(lambda: pair.worker_pid(tenant) not in (0, old_pid), "a new worker")
     path = paths.TENANTS / str(tenant.slot) / SOCKET
 
     def serves() -> bool:
@@ -179,21 +183,67 @@ def test_two_routers_keep_their_lans_under_a_policy(pair: Pair) -> None:
     tenant.wait_until_connected()
 
 
-def test_root_of_a_tenant_has_no_access_outside_that_tenant(pair: Pair) -> None:
-    other, tenant, _ = pair.tenants
-    enter = f"nsenter --target {pair.agent_pid(tenant)} --user --net --mount"
+def test_root_of_a_worker_has_no_access_outside_that_worker(pair: Pair) -> None:
+    neighbour, tenant, other = pair.tenants
+    network = f"--net=/run/netns/{tenant.inside.name}"
+    enter = f"nsenter --target {pair.worker_pid(tenant)} --user --mount {network}"
 
     def can(command: str) -> bool:
         return "done" in pair.first.run(f"{enter} sh -c '{command} && echo done'", check=False)
 
-    assert can("cat /run/tenant/gateway.key")
+    assert can(f"cat {WORKER_HOME}/{tenant.slot}/gateway.key")
+    assert not can(f"touch {WORKER_HOME}/{ORDERS}")
+    assert not can(f"ls {WORKER_HOME}/{other.slot}")
     assert not can(f"cat {paths.TENANTS}/{other.slot}/gateway.key")
     assert not can("ls /etc/wgmap")
-    assert not can(f"test -e /proc/{pair.agent_pid(other)}")
+    assert not can(f"test -e /proc/{pair.worker_pid(other)}")
     assert can(f"ping -c1 -W9 {PUBLIC}")
-    links = link_of(tenant.slot).machine_address, link_of(other.slot).tenant_address
-    for address in (*links, pair.first.address, pair.site.ms1.address):
+    links = [link_of(each.slot).tenant_address for each in (neighbour, other)]
+    machines = link_of(tenant.slot).machine_address, pair.first.address, pair.site.ms1.address
+    for address in (*links, *machines):
         assert not can(f"ping -c1 -W1 {address}")
+
+
+def test_a_worker_has_the_limits_for_its_number_of_slots(pair: Pair) -> None:
+    tenant = pair.tenants[0]
+    limits = budget.unit_settings(len(tenant.worker.slots))
+    group = pair.control_group(tenant)
+    assert f"{int((group / 'memory.max').read_text()) >> 20}M" == limits["MemoryMax"]
+    assert (group / "pids.max").read_text().strip() == limits["TasksMax"]
+    of_process = Path(f"/proc/{pair.worker_pid(tenant)}/limits").read_text()
+    assert re.search(rf"Max open files +{limits['LimitNOFILE']} ", of_process)
+
+
+async def test_a_killed_worker_loses_no_packet_and_its_names_resolve(pair: Pair) -> None:
+    def kill() -> None:
+        pid = pair.worker_pid(pair.tenants[0])
+        os.kill(pid, signal.SIGKILL)
+        for tenant in pair.tenants[:2]:
+            assert resolve(tenant, "example.net") == PUBLIC
+        for tenant in pair.tenants[:2]:
+            wait_for_new_worker(pair, tenant, pid)
+
+    assert await lost_during(pair.tenants, kill) == 0
+
+
+async def test_a_worker_that_exceeds_its_memory_does_not_stop_another(pair: Pair) -> None:
+    *others, tenant = pair.tenants
+    limit = f"systemctl set-property --runtime {tenant.unit} MemoryMax="
+    usual = budget.unit_settings(len(tenant.worker.slots))["MemoryMax"]
+
+    def exceed() -> None:
+        pid = pair.worker_pid(tenant)
+        with pair.first.changed(f"{limit}16M", f"{limit}{usual}"):
+            wait_until(lambda: pair.worker_pid(tenant) != pid, "the kernel ends the worker")
+            assert f"Killed process {pid} " in pair.first.run("dmesg")
+            assert resolve(others[0], "shop.wgmap") == HOST
+        wait_for_new_worker(pair, tenant, pid)
+
+    pids = [pair.worker_pid(each) for each in others]
+    assert await lost_during(others, exceed) == 0
+    assert [pair.worker_pid(each) for each in others] == pids
+    pair.wait_until_served()
+    assert resolve(tenant, "shop.wgmap") == HOST
 
 
 async def test_a_tenant_that_floods_and_crashes_does_not_affect_other_tenants(pair: Pair) -> None:
@@ -212,24 +262,26 @@ async def test_a_tenant_that_floods_and_crashes_does_not_affect_other_tenants(pa
                 client.sendto(b"connection", (PUBLIC, PORT + 1 + number))
                 time.sleep(1 / SHARES["packets_per_s"])
         use_exit(pair)
-        pid = pair.agent_pid(hostile)
+        pid = pair.worker_pid(hostile)
         os.kill(pid, signal.SIGKILL)
-        wait_for_new_agent(pair, hostile, pid)
+        wait_for_new_worker(pair, hostile, pid)
 
     assert await lost_during([first, third], attack) == 0
     wait_for_exit_bytes(pair, 100_000, 50_000)
 
 
-async def test_an_upgrade_restarts_all_agents_and_loses_no_packet(pair: Pair) -> None:
+async def test_an_upgrade_restarts_all_workers_and_loses_no_packet(pair: Pair) -> None:
     def upgrade() -> None:
-        pids = [pair.agent_pid(tenant) for tenant in pair.tenants]
+        pids = [pair.worker_pid(tenant) for tenant in pair.tenants]
         pair.first.run("systemctl stop wgmap-tenants")
         for file in paths.TENANTS.glob("*/version"):
             file.write_text(file.read_text().replace(" ", " of-an-older-release-", 1))
+        for file in paths.TENANTS.glob(f"{WORKERS}/*/{ORDERS}"):
+            file.write_text(json.dumps(json.loads(file.read_text()) | {"release": "older"}))
         [package] = BUILD.glob("packages/wgmap-agent_*.deb")
         pair.first.run(f"dpkg --install --no-triggers {package}")
         for tenant, pid in zip(pair.tenants, pids, strict=True):
-            wait_for_new_agent(pair, tenant, pid)
+            wait_for_new_worker(pair, tenant, pid)
 
     assert await lost_during(pair.tenants, upgrade) == 0
 
@@ -241,10 +293,10 @@ async def test_a_new_supervisor_removes_no_tenant_while_the_map_servers_are_down
         pair.first.run("systemctl restart wgmap-tenants")
         wait_until(lambda: pair.status().get("problems"), "the supervisor misses the servers")
 
-    pids = [pair.agent_pid(tenant) for tenant in pair.tenants]
+    pids = [pair.worker_pid(tenant) for tenant in pair.tenants]
     with pair.first.changed("systemctl stop wgmap-server", "systemctl start wgmap-server"):
         assert await lost_during(pair.tenants, restart) == 0
-    assert [pair.agent_pid(tenant) for tenant in pair.tenants] == pids
+    assert [pair.worker_pid(tenant) for tenant in pair.tenants] == pids
     pair.wait_until_served()
 
 
@@ -252,7 +304,7 @@ def test_the_status_names_a_tenant_whose_unit_cannot_start(pair: Pair) -> None:
     def status() -> str:
         return pair.site.ms1.run("sh -c 'wgmap status 2>&1'", check=False)
 
-    unit = pair.tenants[2].units[0]
+    unit = pair.tenants[2].unit
     with pair.first.changed(f"systemctl mask --now {unit}", f"systemctl unmask {unit}"):
         wait_until(lambda: re.search("does not serve tenant cove: .*systemctl", status()), status)
     pair.wait_until_served()
@@ -279,9 +331,10 @@ async def test_suspension_and_deletion_leave_nothing_behind(pair: Pair) -> None:
     staying, suspended, deleted = pair.tenants
 
     def end(tenant: Tenant, command: str) -> None:
-        assert pair.remains(tenant) == ["units", "processes", "namespace", "link", "files"]
+        kept = ["worker"] if tenant.worker == staying.worker else []
+        assert pair.remains(tenant) == ["worker", "processes", "namespace", "link", "files"]
         pair.site.wgmap(f"tenant {command} {tenant.name}")
-        wait_until(lambda: not pair.remains(tenant), lambda: str(pair.remains(tenant)))
+        wait_until(lambda: pair.remains(tenant) == kept, lambda: str(pair.remains(tenant)))
         assert not tenant.device.reaches(HOST)
 
     assert await lost_during([staying], lambda: end(suspended, "suspend")) == 0
