@@ -401,6 +401,19 @@ def _show_tenants(directory: Path, *, check: bool) -> ExitCode:
     return ExitCode.FAILED if check and not machine.is_healthy else ExitCode.OK
 
 
+@program.command("empty-slots", hidden=True)
+@tenants_config_option
+def empty_slots(config: Path) -> None:
+    """Remove a shared gateway's workers and namespaces, but keep its traffic counters.
+
+    The package runs this before a downgrade to release 0.3, after it has stopped the supervisor.
+    """
+    from wgmap_agent.shared_gateway import supervisor  # noqa: PLC0415
+    from wgmap_agent.shared_gateway.config import TenantsConfig  # noqa: PLC0415
+
+    supervisor.remove_all(load(config, TenantsConfig), keeps_counters=True)
+
+
 @program.command("run-worker", hidden=True)
 @click.argument("name", help="The worker's first and last slot, such as 0-99, or its only one.")
 @tenants_dir_option

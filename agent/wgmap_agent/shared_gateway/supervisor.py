@@ -73,8 +73,11 @@ async def run(config: TenantsConfig) -> None:
     log.info("stopped; the tenants keep running")
 
 
-def remove_all(config: TenantsConfig) -> None:
-    """Remove all tenants and the table from a machine without a supervisor. Raises WgmapError."""
+def remove_all(config: TenantsConfig, *, keeps_counters: bool = False) -> None:
+    """Remove all tenants and workers from a machine without a supervisor. Raises WgmapError.
+
+    With ``keeps_counters``, the table and the saved list stay for the next supervisor.
+    """
     slots = Slots(config)
     with named_errors(str(config.directory)), closing(MachineTable()) as table:
         config.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -84,8 +87,9 @@ def remove_all(config: TenantsConfig) -> None:
         for slot in installed:
             slots.disconnect(slot)
         slots.remove(installed)
-        table.remove()
-        shutil.rmtree(config.directory)
+        if not keeps_counters:
+            table.remove()
+            shutil.rmtree(config.directory)
 
 
 class Supervisor:
