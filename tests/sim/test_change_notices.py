@@ -358,7 +358,7 @@ def test_a_standby_that_boots_learns_of_idle_devices_at_once() -> None:
 @pytest.mark.parametrize("dead", [0, 1, 2])
 def test_a_hint_to_a_server_that_has_just_died_is_repeated_at_another(dead: int) -> None:
     site = QuietSite()
-    site.run(IDLE_HINT_INTERVAL_S)
+    site.run(RENEWAL_S / 2)  # No renewal is near, which would show that the server is dead.
     site.drop_initiations_of_phone()
     site.servers[dead].die()
     site.phone.roam(9, "cgnat")
@@ -400,7 +400,7 @@ def test_an_idle_tenant_of_a_shared_gateway_sends_a_server_six_datagrams_a_minut
     servers: int,
 ) -> None:
     """This counts all that reaches a responder, and openers. WireGuard adds its own keepalives."""
-    minutes = 20
+    minutes = 120
     lab = Lab(delay=0.02, agents=0, servers=servers, settings=Settings(hosting=HOSTING))
     lab.checks_invariants = False
     lab.add_gateway_group()
