@@ -88,6 +88,10 @@ class AgentThread:
         self._must_stop = True
         self._call(self._obey)
 
+    def shrink(self) -> None:
+        """Ask the agent to drop the tables that its successor would take over."""
+        self._call(lambda service: service.forget_pairs())
+
     def check(self) -> None:
         """Act on the unanswered checks so far, and send another. Call it every CHECK_S."""
         if self.ended.done():

@@ -185,6 +185,7 @@ class Tenants:
         largest = max(agents, key=lambda agent: agent.size, default=None)
         if largest is not None and largest.size >= budget.LARGE_TENANT_BYTES:
             log.warning("memory is nearly full; restarting an agent", tenant=agents[largest])
+            largest.shrink()
             largest.stop()
             largest.ended.add_done_callback(lambda _: gc.collect())  # A service is full of cycles.
 

@@ -9,7 +9,7 @@ import pytest
 from support.waiting import TIMEOUT_S
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.gateway import runner as module
-from wgmap_agent.gateway.runner import BUSY_S, Runner
+from wgmap_agent.gateway.runner import BUSY_S, MAX_SCAN_PAUSE_S, Runner
 from wgmap_agent.host.pace import Pace
 from wgmap_agent.shared_gateway.hosted import HOSTING
 
@@ -18,7 +18,7 @@ from wgmap_agent.shared_gateway.hosted import HOSTING
 def runner(monkeypatch: pytest.MonkeyPatch) -> Runner:
     monkeypatch.setattr(module, "now", lambda: 100.0)
     made = Runner(Mock(), PrivateKey.generate(), Mock(), Counter(), Mock(), hosting=HOSTING)
-    made.core = Mock(bound=None)
+    made.core = Mock(bound=None, has_sightings=False)
     return made
 
 
@@ -38,6 +38,21 @@ def test_data_makes_the_scans_frequent_for_a_while_but_keepalives_do_not(
 def test_a_quiet_gateway_scans_when_the_rights_of_its_devices_expire(runner: Runner) -> None:
     runner.core.bound = Mock(confirmed_at=42.0, max_age_s=60.0)
     assert runner._longest_scan_pause_s() == 2.0
+
+
+@pytest.mark.parametrize(
+    ("state", "pause_s"),
+    [
+        ({"is_holder": False}, MAX_SCAN_PAUSE_S),
+        ({"peers": {}}, MAX_SCAN_PAUSE_S),
+        ({"peers": {}, "has_sightings": True}, 0.0),
+    ],
+)
+def test_a_gateway_without_sessions_only_audits_unless_it_has_sites_to_call(
+    runner: Runner, state: dict[str, object], pause_s: float
+) -> None:
+    runner.core = Mock(**({"bound": None, "has_sightings": False} | state))
+    assert runner._longest_scan_pause_s() == pause_s
 
 
 async def test_an_event_ends_one_long_pause() -> None:

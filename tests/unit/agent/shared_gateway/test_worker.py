@@ -32,12 +32,16 @@ class FakeService:
         self.devices = 0
         self.actions: asyncio.Queue[Callable[[], object] | None] = asyncio.Queue()
         self.has_ended = False
+        self.has_forgotten_pairs = False
 
     def follow_machine(self, *, has_address: bool) -> None:
         self.has_address = has_address
 
     def stop(self) -> None:
         self.actions.put_nowait(None)
+
+    def forget_pairs(self) -> None:
+        self.has_forgotten_pairs = True
 
     def footprint(self) -> Footprint:
         return Footprint(devices=self.devices)
@@ -212,6 +216,7 @@ async def test_near_the_memory_limit_only_a_large_tenant_is_restarted(bed: Bed) 
     bed.tenants.restart_largest()
     await bed.wait_for_starts(a=1, b=2)
     assert not bed.services["a"][0].has_ended
+    assert bed.services["b"][0].has_forgotten_pairs
 
 
 @pytest.mark.parametrize(
