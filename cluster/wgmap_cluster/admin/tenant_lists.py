@@ -16,7 +16,7 @@ from itertools import islice, takewhile
 import msgspec
 from msgspec.structs import replace
 
-from wgmap.identifiers import PeerNumber, TenantId
+from wgmap.identifiers import PeerNumber
 from wgmap.protocol.shared_gateways import LOW_SLOTS, SEATS, ListedMember, ListedTenant, TenantList
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.peer_config.agent_config import render_identity
@@ -70,9 +70,9 @@ class EncodedList:
         self._state: State | None = None  # A snapshot replaces it, even at the same index.
         self._common: object = None  # the rows on which all entries depend
         self._stale: set[int] = set()  # slots whose entries must be rendered again
-        self._placed = dict[int, tuple[TenantId, Placement]]()  # by slot, as last rendered
-        self._tenant_slots = dict[TenantId, int]()  # the reverse, since a tombstone has no slot
-        self._peer_slots = dict[PeerNumber, int]()  # likewise
+        self._peers: dict[int, tuple[PeerNumber, ...]] = {}  # of each slot, as last rendered
+        # The reverse. A tenant's last row has no slot, but its peers are deleted before that row.
+        self._peer_slots = dict[PeerNumber, int]()
         self._head = TenantList(name, "", "", ())
         self._entries: dict[int, bytes] = {}  # by slot
         self._hash_sum = 0  # of the entries
@@ -129,11 +129,9 @@ class EncodedList:
         common = servers, state.last_cluster_key(), cluster.overlay, cluster.control_prefix
         changes = self._machine.changes.since(self._index, MAX_ROWS + 1)
         if changes is None or state is not self._state or common != self._common:
-            self._stale.update(self._placed, state.slots_of(self._name))
+            self._stale.update(self._peers, state.slots_of(self._name))
         else:
             for row in filter_rows(changes.rows, (Tenant,)):
-                if row.key in self._tenant_slots:
-                    self._stale.add(self._tenant_slots[row.key])
                 placement = state.placement(row.key)
                 if placement and placement.gateway == self._name:
                     self._stale.add(placement.slot)
@@ -148,24 +146,18 @@ class EncodedList:
         number = state.slots_of(self._name).get(slot)
         tenant = None if number is None else state.tenants[number]
         placement = tenant.placement if tenant else None
-        self._forget_sources(slot)
+        self._forget_peers(slot)
         entry = b""
         if tenant and placement:
-            self._placed[slot] = tenant.number, placement
-            self._tenant_slots[tenant.number] = slot
-            self._peer_slots |= dict.fromkeys((placement.group, *placement.members), slot)
+            self._peers[slot] = placement.group, *placement.members
+            self._peer_slots |= dict.fromkeys(self._peers[slot], slot)
             if not (tenant.suspended or placement.leaving) and is_complete(state, tenant):
                 entry = msgspec.json.encode(_entry(state, tenant, placement))
         self._put(slot, entry)
 
-    def _forget_sources(self, slot: int) -> None:
-        if slot not in self._placed:
-            return
-        number, placement = self._placed.pop(slot)
-        if self._tenant_slots.get(number) == slot:  # It may have returned, to another slot.
-            del self._tenant_slots[number]
-        for peer in (placement.group, *placement.members):
-            if self._peer_slots.get(peer) == slot:
+    def _forget_peers(self, slot: int) -> None:
+        for peer in self._peers.pop(slot, ()):
+            if self._peer_slots.get(peer) == slot:  # A restore may have given it another slot.
                 del self._peer_slots[peer]
 
     def _put(self, slot: int, entry: bytes) -> None:
