@@ -36,12 +36,15 @@ class ListCopy:
         self._journal_quota = 0  # bytes; with none left, the next write is of the whole list
         # A crash may have cut off the journal's last line.
         with suppress(OSError, msgspec.DecodeError):
-            self._merge(msgspec.json.decode(self._list_file.read_bytes(), type=TenantList))
+            saved = msgspec.json.decode(self._list_file.read_bytes(), type=TenantList)
+            self._merge(saved)
+            cursor = saved.cursor
             for line in self._journal_file.read_bytes().splitlines():
                 changes = msgspec.json.decode(line, type=TenantList)
                 # The journal is outdated if release 0.3 has written the list since.
-                if self.gateway and changes.since == self.gateway.cursor:
+                if changes.since == cursor:
                     self._merge(changes)
+                    cursor = changes.cursor
 
     def apply(self, answer: TenantList) -> set[int]:
         """Take in an answer of ``Api.new_list``, and return the slots whose entries have changed.

@@ -130,6 +130,8 @@ def test_the_changes_add_up_to_the_whole_list_whatever_happens_to_the_servers(
                 behind = Machine()
                 load_snapshot(behind, earlier)
                 poll(EncodedList(behind, "edge"), copy)
+            case _:
+                pass
         answer = poll(servers[chance.random() < 0.2], copy)
         partial_answers += bool(answer.since and (answer.tenants or answer.vacated))
         whole = ask(EncodedList(cluster.machine, "edge"))

@@ -634,7 +634,9 @@ async def test_a_machine_fetches_the_whole_list_once_and_then_only_its_changes(
 ) -> None:
     async def poll() -> tuple[bool, list[str], tuple[int, ...]] | None:
         answer = await asyncio.to_thread(api.new_list)
-        return answer and (bool(answer.since), [t.name for t in answer.tenants], answer.vacated)
+        if answer is None:
+            return None
+        return bool(answer.since), [each.name for each in answer.tenants], answer.vacated
 
     token_file = tmp_path / "token"
     token_file.write_text(isp.tokens[1])
