@@ -408,6 +408,7 @@ def empty_slots(config: Path) -> None:
 
     The package runs this before a downgrade to release 0.3, after it has stopped the supervisor.
     """
+    from wgmap.config import load  # noqa: PLC0415
     from wgmap_agent.shared_gateway import supervisor  # noqa: PLC0415
     from wgmap_agent.shared_gateway.config import TenantsConfig  # noqa: PLC0415
 
