@@ -8,6 +8,7 @@ import fcntl
 import itertools
 import json
 import os
+import re
 import signal
 import socket
 import struct
@@ -19,6 +20,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -217,9 +219,9 @@ def arrives(source: Namespace, target: Namespace, address: object) -> bool:
     return False
 
 
-def is_holder(machine: Machine, tenant: str) -> bool:
-    status = wait_until(lambda: observation.agent_status(machine.socket(tenant)), machine.describe)
-    return bool(status["group"]["holds"])
+def has_role(machine: Machine, tenant: str, *, holds: bool) -> bool:
+    status = observation.agent_status(machine.socket(tenant)) or {}
+    return (status.get("group") or {}).get("holds") is holds
 
 
 def is_active(machine: Machine, tenant: str) -> bool:
@@ -616,6 +618,55 @@ def reconnect(gateway: SharedGateway, tenant: str) -> None:
     gateway.wait_for_ping(gateway.phones[tenant], HOST)
 
 
+@pytest.mark.parametrize("part", ["link", "namespace", "directory"])
+def test_a_slot_that_has_lost_a_part_is_made_anew(gateway: SharedGateway, part: str) -> None:
+    standby = gateway.standby()
+    gateway.wait_until_serving(*TENANTS)
+    slot = standby.slot("evil")
+    resolver = standby.pid("evil", "resolver")
+    neighbour = standby.thread("basic")
+    if part == "link":
+        standby.namespace.ip("link", "delete", link_of(slot).name)
+    elif part == "namespace":
+        shell.run(["ip", "netns", "delete", standby.namespace_of("evil").name])
+    else:
+        (standby.directory / str(slot)).unlink()
+    wait_for_new_resolver(standby, "evil", resolver)
+    wait_until(lambda: standby.is_registered("evil"), standby.describe)
+    assert standby.thread("basic") == neighbour
+
+
+def test_a_flushed_table_is_written_anew(gateway: SharedGateway) -> None:
+    standby = gateway.standby()
+    count = len(read_counters(standby.namespace))
+    standby.namespace.run("nft", "flush ruleset")
+    wait_until(lambda: len(read_counters(standby.namespace)) == count > 0, standby.describe)
+
+
+def test_a_new_number_of_tenants_per_worker_moves_the_unsigned_tenants(
+    gateway: SharedGateway,
+) -> None:
+    standby = gateway.standby()
+    settings = standby.config.read_text()
+    signed = standby.thread("acme")
+
+    def serve_with(text: str, workers: list[str]) -> None:
+        def has_workers() -> bool:
+            status = standby.status()
+            assert status is not None
+            return status.is_healthy and [each.worker for each in status.tenants] == workers
+
+        standby.stop()
+        standby.config.write_text(text)
+        standby.start()
+        wait_until(has_workers, standby.describe)
+
+    serve_with(f"tenants_per_worker = 2\n{settings}", ["0", "0-1", "2-3"])
+    serve_with(settings, ["0", "0-99", "0-99"])
+    assert standby.thread("acme") == signed
+    assert re.search(r"evil +2 +0-99 +served", show_tenants(standby)[1])
+
+
 def test_a_namespace_with_too_many_neighbours_is_replaced(gateway: SharedGateway) -> None:
     standby = next(machine for machine in gateway.machines if machine is not holder(gateway))
     gateway.wait_until_serving(*TENANTS)
@@ -710,7 +761,7 @@ def test_a_wiped_standby_takes_over_and_usage_accounting_continues(gateway: Shar
         machine.start()
     added = usage(gateway) - before
     assert (added["exit_out"], added["exit_in"]) == (7000, 2100)
-    wait_until(lambda: not is_holder(old, "acme"), old.describe)
+    wait_until(lambda: has_role(old, "acme", holds=False), old.describe)
 
 
 def test_a_floating_address_on_both_machines_is_reported(gateway: SharedGateway) -> None:
@@ -745,23 +796,45 @@ def test_a_floating_address_on_neither_machine_is_an_outage(gateway: SharedGatew
     wait_until_working(gateway, *TENANTS)
 
 
+def assert_roles_follow_address(gateway: SharedGateway, machine: Machine) -> None:
+    """Move the address away while the holder's supervisor is down, and back while a worker is."""
+
+    def wait_for_roles(active: Machine) -> None:
+        for each, tenant in itertools.product(gateway.machines, TENANTS):
+            wait_until(partial(has_role, each, tenant, holds=each is active), gateway.describe)
+
+    other = gateway.standby()
+    machine.stop()
+    gateway.move_address(other)
+    machine.start()
+    wait_for_roles(other)
+    kill(machine.pid("evil"))
+    gateway.move_address(machine)
+    wait_for_roles(machine)
+
+
 @pytest.mark.guarantee
-def test_no_tenant_is_removed_while_the_map_servers_are_down(gateway: SharedGateway) -> None:
+def test_without_map_servers_no_tenant_is_removed_and_roles_follow(gateway: SharedGateway) -> None:
     machine = holder(gateway)
     server = str(gateway.lab.file.servers[0].underlay)
     threads = [machine.thread(tenant) for tenant in TENANTS]
     worker = machine.pid("acme")
+    version = machine.directory / str(max(map(machine.slot, TENANTS))) / "version"
+    current = version.read_text()
     with no_loss(gateway, *TENANTS):
         kill(*gateway.lab.pids("ms1"))
         machine.stop()
+        version.write_text(f"{current}-former")
         kill(worker)
         machine.start()
         # This repair shows that the new supervisor has compared all slots with its list.
+        wait_until(lambda: version.read_text() == current, machine.describe)
         wait_until(lambda: "acme" in machine.problems(), machine.describe)
         wait_until(lambda: machine.thread("acme") not in (None, threads[0]), machine.describe)
         wait_until(lambda: is_active(machine, "acme"), machine.describe)
         wait_until(lambda: server in show_tenants(machine)[1], machine.describe)
     assert [machine.thread(tenant) for tenant in TENANTS[1:]] == threads[1:]
+    assert_roles_follow_address(gateway, machine)
     gateway.lab.start_servers()
     wait_until(lambda: show_tenants(machine)[0] == 0, machine.describe)
 

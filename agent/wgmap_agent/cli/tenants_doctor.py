@@ -1,7 +1,8 @@
 """``wgmap-agent doctor`` on a machine of a shared gateway, which has no agent of its own."""
 
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
+from math import ceil
 from pathlib import Path
 
 from wgmap.cli.checks import Finding, failed, passed, warned
@@ -10,16 +11,24 @@ from wgmap.errors import WgmapError
 from wgmap.net.errors import named_errors
 from wgmap.net.netlink import NETLINK_NETFILTER, Netlink
 from wgmap.net.nftables import closed_chains
+from wgmap.protocol.shared_gateways import SLOTS
 from wgmap_agent.host import reach
-from wgmap_agent.shared_gateway import status, unanswered
+from wgmap_agent.shared_gateway import capacity, status, unanswered
 from wgmap_agent.shared_gateway.addresses import LINK_PREFIX
 from wgmap_agent.shared_gateway.config import TenantsConfig
+
+HEADROOM = 1.25  # times the present tenants, for which the machine should suffice
 
 
 def check(path: Path) -> list[Finding]:
     """Run all checks for the supervisor's configuration file ``path``. Raises WgmapError."""
     config = load(path, TenantsConfig)
-    return [*check_reachability(config), _check_exit(), *_check_supervisor(config.directory)]
+    return [
+        *check_reachability(config),
+        _check_exit(),
+        *_check_supervisor(config.directory),
+        _check_capacity(config),
+    ]
 
 
 def check_reachability(config: TenantsConfig) -> list[Finding]:
@@ -80,3 +89,31 @@ def _check_supervisor(directory: Path) -> Iterator[Finding]:
         yield passed("tenants", detail)
     else:
         yield warned("tenants", detail, "wgmap-agent tenants says why")
+
+
+def _check_capacity(config: TenantsConfig) -> Finding:
+    """Warn if memory or a kernel's limit will soon be short, or say what a full pair needs."""
+    workers: list[str | None] = []  # of each tenant
+    with suppress(WgmapError):  # Another check reports that no supervisor runs.
+        workers += (tenant.worker for tenant in status.read(config.directory).tenants)
+
+    def describe_shortages(tenants: int) -> str:
+        # The signed tenants are taken to stay as many, and the others to fill their workers.
+        count = min(tenants, len(set(workers)) + ceil(tenants / config.tenants_per_worker))
+        shortages = capacity.find_shortages(tenants, count, config.tenants_per_worker)
+        return ", ".join(map(_describe_shortage, shortages))
+
+    soon = min(SLOTS, max(1, ceil(HEADROOM * len(workers))))
+    if lacking := describe_shortages(soon):
+        advice = "add memory, or set these sysctls in /etc/sysctl.d; or lower --max-tenants"
+        return warned("capacity", f"{soon} tenants would need {lacking}", advice)
+    if lacking := describe_shortages(SLOTS):
+        return passed("capacity", f"enough for now; {SLOTS} tenants would need {lacking}")
+    return passed("capacity", f"memory and the kernel's limits suffice for {SLOTS} idle tenants")
+
+
+def _describe_shortage(shortage: capacity.Shortage) -> str:
+    name, available, needed = shortage
+    if name == capacity.MEMORY:
+        return f"{needed / 1000:.1f} GB of memory (it has {available / 1000:.1f})"
+    return f"{name} = {needed} (it is {available})"

@@ -12,7 +12,7 @@ import struct
 from contextlib import closing
 
 from wgmap.net import netlink, sysctl
-from wgmap.net.errors import named_errors, suppress_errno
+from wgmap.net.errors import NetworkError, named_errors, suppress_errno
 
 SHARE = 256  # An honest tenant has one entry.
 TABLE_SIZE = 1 << 20  # in each table; the kernel's default is 1,024
@@ -22,7 +22,7 @@ _NDTA_CONFIG = 5
 _NUD_NOARP = 0x40
 _NTF_EXT_LEARNED = 0x10
 _NDMSG = struct.Struct("=8xHBx")  # state, flags
-_NDTMSG_BYTES = 4
+_NDTMSG = struct.Struct("=B3x")  # family
 _NDT_CONFIG = struct.Struct("=4xI")  # entries
 
 
@@ -55,9 +55,22 @@ def enlarge_tables() -> None:
 
 def count_all() -> int:
     """Return the number of neighbour entries in all namespaces together, without a dump."""
-    tables = _dump(_RTM_GETNEIGHTBL, _NDTMSG_BYTES)
-    configs = (netlink.nested(table[_NDTMSG_BYTES:], _NDTA_CONFIG) for table in tables)
-    return sum(_NDT_CONFIG.unpack_from(config)[0] for config in configs if config)
+    return sum(map(_count_entries, (socket.AF_INET, socket.AF_INET6)))
+
+
+def _count_entries(family: int) -> int:
+    # The table's own message comes first. Those after it, one for each link, are never read.
+    request = netlink.request(_RTM_GETNEIGHTBL, netlink.NLM_F_DUMP, _NDTMSG.pack(family))
+    with (
+        named_errors("count neighbours"),
+        socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as kernel,
+    ):
+        kernel.send(request)
+        first = next(netlink.parse_frames(kernel.recv(netlink.RECEIVE_BYTES)))
+    if code := first.error_code():
+        raise NetworkError("count neighbours", code)
+    config = netlink.nested(first.body[_NDTMSG.size :], _NDTA_CONFIG)  # none without IPv6
+    return int(_NDT_CONFIG.unpack_from(config)[0]) if config else 0
 
 
 def exceeds_share() -> bool:
@@ -66,11 +79,8 @@ def exceeds_share() -> bool:
     Those of tunnels do not count: devices can cause them, and the kernel evicts them at any time.
     It never evicts an entry that is marked as learned externally.
     """
-    entries = map(_NDMSG.unpack_from, _dump(_RTM_GETNEIGH, _NDMSG.size))
+    request = netlink.request(_RTM_GETNEIGH, netlink.NLM_F_DUMP, bytes(_NDMSG.size))
+    with named_errors("list neighbours"), closing(netlink.Netlink(socket.NETLINK_ROUTE)) as kernel:
+        entries = map(_NDMSG.unpack_from, kernel.ask(request))
     lasting = [state for state, flags in entries if state != _NUD_NOARP or flags & _NTF_EXT_LEARNED]
     return len(lasting) > SHARE
-
-
-def _dump(kind: int, header_bytes: int) -> list[bytes]:
-    with named_errors("list neighbours"), closing(netlink.Netlink(socket.NETLINK_ROUTE)) as kernel:
-        return kernel.ask(netlink.request(kind, netlink.NLM_F_DUMP, bytes(header_bytes)))

@@ -13,6 +13,7 @@ import asyncio
 import fcntl
 import os
 import shutil
+import sys
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
@@ -49,9 +50,12 @@ from wgmap_agent.shared_gateway.usage import GatewayUsage
 from wgmap_agent.shared_gateway.workers import Workers
 
 INTERVAL_S = 1.0
-SURVEY_S = 10.0  # between two looks at the machine's addresses and networks
-DUTY_THREADS = 4  # one for each duty that blocks: the list, the addresses, reports and the status
+SURVEY_S = 10.0  # between two looks at the machine's addresses
+DUTY_THREADS = 6  # one for each duty that can block
 LAUNCHER_THREADS = 16  # for starting and stopping workers
+# After each system call, the event loop waits this long for a busy thread to give up Python's lock.
+# A failover takes eight calls for each worker, and the default is 5 ms.
+SWITCH_INTERVAL_S = 0.0002
 
 Result = TypeVar("Result")
 
@@ -67,6 +71,7 @@ async def run(config: TenantsConfig) -> None:
             await asyncio.sleep(INTERVAL_S)  # A reader of the status has the lock for a moment.
             if status.lock(config.directory, fcntl.LOCK_EX) is None:
                 raise ConflictError(f"{config.directory}: in use by another supervisor")
+    sys.setswitchinterval(SWITCH_INTERVAL_S)
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(LAUNCHER_THREADS))
     with closing(MachineTable()) as table:
         await Supervisor(config, table).run()
@@ -172,7 +177,7 @@ class Supervisor:
             self._repeat("report", self._report_if_due),
             self._repeat("list of tenants", self._poll),
             self._repeat("addresses", self._survey_machine, SURVEY_S, self._addresses_due),
-            self._repeat("rules", self._change_rules, due=self._rules_due),
+            self._repeat("rules", self._update_rules, due=self._rules_due),
             self._repeat("slots", self._begin_jobs, due=self._jobs_due),
             self._repeat("links", partial(link_events.follow, self._on_deleted_link)),
             self._repeat("neighbours", self._limit_neighbours),
@@ -284,28 +289,28 @@ class Supervisor:
         listed = replace(self._list.gateway, tenants=tuple(self._list.tenants.values()))
         machine = await self._in_thread(find_machine, self._config, listed)
         former = self._table_runner.machine
-        self._table_runner.machine = machine
+        if machine != former:
+            self._table_runner.machine = machine
+            self._rules_due.set()
         if former is None or former.resolvers != machine.resolvers:
             self._jobs.planner = Planner(self._config, self._key, machine.resolvers)
             self._core.on_settings(now())
             self._wake()
-        if machine != former or now() >= self._table_runner.repaired_at + SURVEY_S:
-            await self._table_runner.repair()
 
     # The slots
 
     def _wake(self) -> None:
         """Act on what the core has just heard."""
         self._jobs_due.set()
-        if self._core.has_rule_changes or not self._table_runner.has_tenants:
+        if self._core.has_rule_changes:
             self._rules_due.set()
 
     async def _begin_jobs(self) -> None:
         for job in self._core.jobs(now()):
             self._spawn(self._jobs.run(job))
 
-    async def _change_rules(self) -> None:
-        await self._table_runner.change()
+    async def _update_rules(self) -> None:
+        await self._table_runner.update()
         self._jobs_due.set()
 
     def _on_health(self, slot: int, health: Health) -> None:
@@ -318,7 +323,8 @@ class Supervisor:
 
     async def _limit_neighbours(self) -> None:
         """Have all slots inspected if some may exceed their ARP/ND quota by far."""
-        if self._neighbours.is_suspicious(neighbours.count_all(), len(self._core.occupied)):
+        total = await self._in_thread(neighbours.count_all)
+        if self._neighbours.is_suspicious(total, len(self._core.occupied)):
             self._core.inspect_all(now())
             self._wake()
         neighbours.enlarge_tables()
@@ -333,7 +339,7 @@ class Supervisor:
 
     async def _log_unanswered_clients(self) -> None:
         """Log once when handshake responses begin to be dropped, so no tenant floods the log."""
-        clients = unanswered.read(self._config.client_networks)
+        clients = await self._in_thread(unanswered.read, self._config.client_networks)
         if clients and not self._has_unanswered_clients:
             log.warning(unanswered.describe(clients), fix=unanswered.FIX)
         self._has_unanswered_clients = bool(clients)

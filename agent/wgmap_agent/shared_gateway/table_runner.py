@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from math import inf
 from typing import TypeVar
 
@@ -12,6 +13,8 @@ from wgmap_agent.shared_gateway.core import Core, RuleChanges
 from wgmap_agent.shared_gateway.machine_rules import Machine, Tenant
 from wgmap_agent.shared_gateway.machine_table import MachineTable, NotesByLink
 from wgmap_agent.shared_gateway.usage import Counters, GatewayUsage
+
+REPAIR_S = 10.0  # between two looks at the machine's networks, of which no event tells the table
 
 Result = TypeVar("Result")
 
@@ -23,46 +26,41 @@ class TableRunner:
 
     Attributes:
         machine: The machine's addresses. Nothing is written until they are known.
-        has_tenants: Whether the table has been given all tenants once.
-        repaired_at: The time at which the last successful ``repair`` began.
     """
 
     def __init__(self, table: MachineTable, core: Core, usage: GatewayUsage) -> None:
         self.machine: Machine | None = None
-        self.has_tenants = False
-        self.repaired_at = -inf
         self._table = table
         self._core = core
         self._usage = usage
         self._thread = ThreadPoolExecutor(1)
-        self._changes: RuleChanges = {}  # by slot, until they have succeeded
+        self._written: Machine | None = None  # None until the table has been given all tenants
+        self._repair_at = inf
+        self._changes: RuleChanges = {}  # until they have succeeded
 
-    async def change(self) -> None:
-        """Write the changes that the core wants, and tell it so."""
+    async def update(self) -> None:
+        """Repair the table if that is due. Then write the core's changes, and tell it so."""
         if self.machine is None:
             return
+        if self._written and (self._written != self.machine or now() >= self._repair_at):
+            await self.repair()
         self._changes |= self._core.rule_changes()
         rules = {
             slot: Tenant(tenant.id, slot, tenant.has_exit) if tenant else None
             for slot, tenant in self._changes.items()
         }
-        if not self.has_tenants:
-            await self._write(self._table.fit, self.machine, list(filter(None, rules.values())))
-            forwarding.enable({4}, None)
-            self.has_tenants = True
+        if self._written is None:
+            tenants = list(filter(None, rules.values()))
+            await self._write_for_machine(partial(self._table.fit, tenants=tenants))
         elif rules:
-            await self._write(self._table.change, rules)
+            await self._write(partial(self._table.change, rules))
         self._core.on_rules(now(), self._changes)
         self._changes = {}
 
     async def repair(self) -> None:
         """Undo other programs' changes, and follow the machine's addresses and networks."""
-        if self.has_tenants:
-            started_at = now()
-            self.repaired_at = -inf
-            await self._write(self._table.repair, self.machine)
-            forwarding.enable({4}, None)
-            self.repaired_at = started_at
+        if self._written:
+            await self._write_for_machine(self._table.repair)
 
     async def sample(self) -> None:
         """Give the present values of all counters to the usage."""
@@ -73,13 +71,22 @@ class TableRunner:
         """Return a note for tenants whose new connections a quota has just dropped."""
         return await self._start(self._table.read_quota_notes)
 
-    async def _write(self, write: Callable[..., Counters], *arguments: object) -> None:
+    async def _write_for_machine(self, write: Callable[[Machine], Counters]) -> None:
+        machine = self.machine
+        assert machine is not None
+        await self._write(partial(write, machine))
+        self._written = machine
+        self._repair_at = -inf  # in case the next line fails
+        await self._start(partial(forwarding.enable, {4}, None))
+        self._repair_at = now() + REPAIR_S
+
+    async def _write(self, write: Callable[[], Counters]) -> None:
         loop = asyncio.get_running_loop()
 
         def write_and_count() -> None:
             # The kernel no longer has these counters, so they must arrive even if the waiting task
             # is cancelled at the supervisor's stop.
-            loop.call_soon_threadsafe(self._usage.on_removal, write(*arguments))
+            loop.call_soon_threadsafe(self._usage.on_removal, write())
 
         await self._start(write_and_count)
 

@@ -98,11 +98,15 @@ class Machine:
         """The supervisor's directory, with the tenants' logs in workers/NAME/worker.log."""
         return self.paths.run / self.host.name
 
-    def start(self) -> None:
-        """Start the supervisor, and wait until it has a status."""
+    def start(self, *agent: str) -> None:
+        """Start the supervisor, and wait until it has a status.
+
+        ``agent`` is a command to run in place of wgmap-agent, such as another release's.
+        """
+        agent = agent or (shell.program("wgmap-agent"),)
         # With `ip netns exec`, the supervisor's mounts would end with it.
         enter = "nsenter", f"--net={NETNS_ROOT / self.host.netns}"
-        argv = [*enter, shell.program("wgmap-agent"), "supervise", f"--config={self.config}"]
+        argv = [*enter, *agent, "supervise", f"--config={self.config}"]
         self.supervisor = shell.Daemon(argv, self.paths.log(self.host.name))
         Deadline(TIMEOUT_S).wait(self.status, self.describe)
 
@@ -153,10 +157,11 @@ class Machine:
         """
         if program == "agent":
             return self.workers()[tenant]
-        for pid in self.namespace_of(tenant).pids():
-            with suppress(psutil.NoSuchProcess):
-                if psutil.Process(pid).name() == "dnsmasq":
-                    return pid
+        with suppress(FileNotFoundError):  # The supervisor is making the namespace anew.
+            for pid in self.namespace_of(tenant).pids():
+                with suppress(psutil.NoSuchProcess):
+                    if psutil.Process(pid).name() == "dnsmasq":
+                        return pid
         return None
 
     def workers(self) -> dict[str, int | None]:

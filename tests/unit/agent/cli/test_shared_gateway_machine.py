@@ -1,10 +1,12 @@
 """``enable-shared-gateway`` and ``doctor`` on a machine of a shared gateway, without servers."""
 
 import io
+import json
 from ipaddress import ip_network
 from pathlib import Path
 from unittest.mock import MagicMock, Mock
 
+import msgspec
 import pytest
 
 from wgmap.cli.checks import Finding
@@ -13,6 +15,8 @@ from wgmap.net.link_routes import LinkRoute
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.cli import doctor, main, tenants
 from wgmap_agent.host import reach
+from wgmap_agent.shared_gateway import capacity, status
+from wgmap_agent.shared_gateway.status import MachineStatus, TenantStatus
 
 LIST_KEYS = "wgmap.net.nftables.nftsets.list_keys"
 
@@ -27,6 +31,8 @@ def config(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setattr(LIST_KEYS, lambda *_: [])
     default_route = LinkRoute(ip_network("0.0.0.0/0"), 2, is_connected=False, has_carrier=True)
     monkeypatch.setattr(reach, "routes_to_internet", lambda: [default_route])
+    monkeypatch.setattr(capacity, "_MEMINFO", tmp_path / "meminfo")
+    (tmp_path / "meminfo").write_text("MemTotal:       15625000 kB\nMemFree: 1 kB\n")
     monkeypatch.setattr(tenants, "Api", MagicMock())
     monkeypatch.setattr(tenants, "_check_machine", Mock())
     path = tmp_path / "tenants.toml"
@@ -124,3 +130,45 @@ def test_disabling_writes_a_marker_file_and_enabling_removes_it(
     assert config.with_name("tenants.disabled").exists()
     assert main.main([f"enable-{noun}", f"--config={config}"]) == 0
     assert not config.with_name("tenants.disabled").exists()
+
+
+def test_doctor_says_what_a_full_pair_needs_and_warns_before_a_limit_is_reached(
+    config: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert capacity._read(capacity.MEMORY) == 16_000
+    limits = {"kernel.pid_max": 32_768, capacity.MEMORY: 16_000}
+    monkeypatch.setattr(capacity, "_read", lambda name: limits.get(name, 1 << 30))
+    monkeypatch.setattr(capacity, "_KERNEL_WIREGUARD", config)
+
+    def finding(tenants: int) -> Finding:
+        rows = [TenantStatus("", slot, "", (), str(slot // 100)) for slot in range(tenants)]
+        monkeypatch.setattr(status, "read", lambda _: MachineStatus("edge", 1, True, [], rows))
+        findings = doctor.check(config.with_name("agent.toml"))
+        return next(each for each in findings if each.check == "capacity")
+
+    set_up(config)
+    assert finding(100).verdict == "ok"
+    assert "GB of memory (it has 16.0), kernel.pid_max = " in finding(100).detail
+    assert finding(2000).verdict == "warn"
+    assert "pid_max" not in finding(2000).detail
+    limits = {"user.max_net_namespaces": 50}
+    assert "user.max_net_namespaces = 102 (it is 50)" in finding(100).detail
+    limits = {}
+    assert "suffice for 5000" in finding(5000).detail
+
+
+def test_tenants_shows_5000_failing_tenants_with_their_workers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    rows = [TenantStatus(f"t{slot}", slot, "no memory") for slot in range(4999)]
+    rows.append(TenantStatus("last", 4999, "no memory", (), "4900-4999"))
+    machine = MachineStatus("edge", 1, True, [], rows)
+    (tmp_path / status.FILE).write_bytes(msgspec.json.encode(machine))
+    monkeypatch.setattr(status, "lock", lambda *_: None)
+    assert main.main(["tenants", "--check", f"--dir={tmp_path}"]) == 1
+    *_, former, last = capsys.readouterr().out.splitlines()
+    assert former.split() == ["t4998", "4998", "-", "no", "memory"]
+    assert last.split()[:3] == ["last", "4999", "4900-4999"]
+    assert main.main(["--json", "tenants", f"--dir={tmp_path}"]) == 0
+    first = json.loads(capsys.readouterr().out)["tenants"][0]
+    assert first == {"name": "t0", "slot": 0, "problem": "no memory", "notes": [], "worker": None}

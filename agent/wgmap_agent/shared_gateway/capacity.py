@@ -1,0 +1,74 @@
+"""Computes for how many idle tenants a machine's memory and its kernel's limits suffice.
+
+The supervisor itself raises the limits on neighbours and on inotify instances, so those are not
+here. The needs are estimates, rounded up from what a tenant takes in a lab.
+"""
+
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from wgmap.net import sysctl
+from wgmap.net.errors import NetworkError
+
+MEMORY = "memory"
+_MEMINFO = Path("/proc/meminfo")
+_KERNEL_WIREGUARD = Path("/sys/module/wireguard")
+
+
+class _Need(NamedTuple):
+    """What is needed of a resource, in its own unit; of memory, in megabytes."""
+
+    machine: int  # without tenants
+    worker: int
+    tenant: int
+    wireguard_go: int = 0  # for a tenant's three interfaces, in addition
+
+
+_TASKS = _Need(machine=2000, worker=2, tenant=9, wireguard_go=36)
+_NEEDS = {
+    MEMORY: _Need(machine=1000, worker=50, tenant=6, wireguard_go=5),
+    "kernel.pid_max": _TASKS,
+    "kernel.threads-max": _TASKS,
+    "fs.file-max": _Need(machine=10_000, worker=20, tenant=80, wireguard_go=60),
+    "fs.mount-max": _Need(machine=1000, worker=2, tenant=2),
+}
+# The kernel applies these to each user, and each worker has a user of its own.
+_NEEDS_OF_A_WORKER = {
+    "user.max_user_namespaces": _Need(machine=0, worker=1, tenant=0),
+    "user.max_net_namespaces": _Need(machine=0, worker=2, tenant=1),
+    "user.max_mnt_namespaces": _Need(machine=0, worker=4, tenant=2),
+    "user.max_ipc_namespaces": _Need(machine=0, worker=2, tenant=2),
+    "fs.inotify.max_user_watches": _Need(machine=0, worker=0, tenant=2, wireguard_go=3),
+}
+
+
+class Shortage(NamedTuple):
+    """A resource of which a machine has too little."""
+
+    name: str  # MEMORY, which is in megabytes, or a sysctl
+    available: int
+    needed: int
+
+
+def find_shortages(tenants: int, workers: int, tenants_per_worker: int) -> Iterator[Shortage]:
+    """Yield what this machine lacks for so many tenants in so many workers."""
+    uses_go = not _KERNEL_WIREGUARD.exists()
+    for needs, tenant_count, worker_count in (
+        (_NEEDS, tenants, workers),
+        (_NEEDS_OF_A_WORKER, min(tenants, tenants_per_worker), 1),
+    ):
+        for name, need in needs.items():
+            of_tenant = need.tenant + (need.wireguard_go if uses_go else 0)
+            needed = need.machine + worker_count * need.worker + tenant_count * of_tenant
+            with suppress(NetworkError, OSError):  # A kernel without a limit has no setting.
+                if (available := _read(name)) < needed:
+                    yield Shortage(name, available, needed)
+
+
+def _read(name: str) -> int:
+    if name == MEMORY:
+        _, kibibytes, _ = _MEMINFO.read_text().partition("\n")[0].split()  # MemTotal
+        return int(kibibytes) * 1024 // 1_000_000
+    return int(sysctl.read(*name.split(".")))
