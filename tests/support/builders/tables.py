@@ -19,6 +19,7 @@ from wgmap.lisp.messages import (
     RequestRecord,
 )
 from wgmap.lisp.messages import Locator as Endpoint
+from wgmap.protocol import holding
 from wgmap_cluster.responder.actions import Action, Requeue, Send
 from wgmap_cluster.responder.limits import Settings
 from wgmap_cluster.responder.service import Service
@@ -257,5 +258,6 @@ def replies(actions: list[Action]) -> list[MapReply]:
 
 
 def notifies(actions: list[Action]) -> list[tuple[str, MapNotify]]:
-    messages = [(action.destination[0], decode(action.datagram)) for action in sent(actions)]
+    lisp = (send for send in sent(actions) if not send.datagram.startswith(holding.MESSAGE))
+    messages = [(send.destination[0], decode(send.datagram)) for send in lisp]
     return [(to, message) for to, message in messages if isinstance(message, MapNotify)]
