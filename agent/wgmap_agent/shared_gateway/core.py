@@ -229,8 +229,6 @@ class Core:
         slot.served_as = ""
         slot.failures = 0
         slot.failure = ""
-        slot.complaint = STARTING
-        slot.notes = ()
 
     def on_settings(self, now: float) -> None:
         """Record that the machine's part in all plans is known for the first time, or is new."""
@@ -253,7 +251,7 @@ class Core:
     def on_health(self, now: float, number: int, complaint: str, notes: tuple[Note, ...]) -> None:
         """Record what a worker says of an agent. ``complaint`` is empty if it serves its tenant."""
         slot = self._slots.get(number)
-        if slot is None or not slot.is_connected or (self._has_list and slot.is_taken):
+        if slot is None or not slot.is_connected:
             return
         slot.complaint = complaint
         slot.notes = notes
@@ -421,7 +419,8 @@ class Core:
             return None
         assert slot.plan is not None
         assert slot.tenant is not None
-        is_current = slot.installed.version == slot.plan.version
+        # A start that has failed may have written some files of another plan.
+        is_current = slot.installed.version == slot.plan.version and not slot.failure
         return None if is_current and slot.served_as == slot.tenant.name else Step.START
 
     def _can_start(self, slot: _Slot) -> bool:
@@ -531,8 +530,10 @@ class Core:
         if slot is None or slot.tenant is None:
             return None
         refusal = slot.plan.refusal if slot.plan else ""
+        if slot.installed is None or slot.is_taken:
+            return Standing(slot.tenant, None, refusal or slot.failure or STARTING, ())
         complaint = OUTDATED if self._is_outdated(slot) else slot.complaint
-        worker = slot.installed.worker if slot.installed and not slot.is_taken else None
+        worker = slot.installed.worker
         return Standing(slot.tenant, worker, refusal or slot.failure or complaint, slot.notes)
 
 

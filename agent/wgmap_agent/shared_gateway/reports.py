@@ -34,14 +34,19 @@ class Reporter:
         self._reported: SeatReport | None = None  # without its counters
         # After a restart, the first report waits until the running workers have told their health.
         self._reported_at = now() if is_restart else -inf
-        self._counted_at = self._reported_at + REPORT_GAP_S - REPORT_INTERVAL_S
+        self._sample_at = self._reported_at + REPORT_GAP_S
+        self._has_sample = False  # one that no report has followed yet
 
     async def report_if_due(self, sample: Callable[[], Awaitable[None]], *, is_large: bool) -> None:
         """Send a report if one is due. ``sample`` must give the kernel's counters to the usage."""
-        if now() >= self._counted_at + REPORT_INTERVAL_S:
+        # A sample reads 30,000 counters, so a report that fails is repeated with the same one.
+        if now() >= self._sample_at:
             await sample()
+            self._sample_at = now() + REPORT_INTERVAL_S
+            self._has_sample = True
+        if self._has_sample:
             await self.report(self._usage.due(now(), is_large=is_large))
-            self._counted_at = now()
+            self._has_sample = False
         elif now() >= self._reported_at + REPORT_GAP_S and self._has_news():
             # All counters would make a large entry in the servers' log.
             await self.report(self._usage.ended())

@@ -160,6 +160,16 @@ def test_a_tenant_that_waits_for_a_retry_is_still_disconnected_at_once() -> None
     assert machine.links == set()
 
 
+def test_a_failed_start_is_repeated_even_if_the_former_files_are_wanted_again() -> None:
+    machine = serving(1)
+    machine.fails = lambda job: job.step is Step.START
+    machine.give_list([tenant(0, domain="corp")])
+    machine.fails = lambda _: False
+    machine.give_list([tenant(0)])
+    machine.run(RETRY_S)
+    assert machine.problems() == {}
+
+
 def test_a_refused_tenant_is_reported_and_runs_on_until_a_new_release_or_setting() -> None:
     old = Version("tenant1", "files", "signer", "former")
     kept = Version("tenant0", "files", "signer", "now")

@@ -20,12 +20,14 @@ async def test_a_report_follows_news_after_a_gap_and_otherwise_only_a_sample(
     sent: dict[float, SeatReport] = {}
 
     async def send(report: SeatReport) -> None:
+        if machine.now in {30, 31}:
+            raise UnavailableError("no leader")
         sent[machine.now] = report
 
     usage = GatewayUsage()
     reporter = reports.Reporter(machine.overview, usage, send, is_restart=False)
     sample = AsyncMock()
-    for second in range(32):
+    for second in range(35):
         if second == 1:
             machine.give_list([tenant(0)])
         elif second == 10:
@@ -34,9 +36,10 @@ async def test_a_report_follows_news_after_a_gap_and_otherwise_only_a_sample(
             machine.overview.has_address = True
         elif second == 20:
             usage.on_removal({"former": TenantBytes("last", exit_in=1)})
-        await reporter.report_if_due(sample, is_large=False)
+        with suppress(UnavailableError):
+            await reporter.report_if_due(sample, is_large=False)
         machine.run(1)
-    assert list(sent) == [0, 3, 15, 20, 30]
+    assert list(sent) == [0, 3, 15, 20, 32]
     assert sent[3] == SeatReport(slots=(0,))
     assert sent[20].counters.keys() == {"former"}
     assert sample.await_count == 2
