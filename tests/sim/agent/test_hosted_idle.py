@@ -70,3 +70,17 @@ def test_dead_servers_are_noticed_in_the_usual_time_and_then_watched_closely(
     dumps = spy(monkeypatch, alice.control, "dump")
     lab.run(8)
     assert dumps.call_count >= 8 / HOSTED.poll_s - 1
+
+
+def test_an_unanswered_request_ends_the_long_pause_between_dumps(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Only dumps tell a busy server, whose tunnel must not be reset, from a dead one."""
+    lab = start_lab(0.02, settings=HOSTED)
+    alice, bob = lab.hosts
+    lab.run(10)
+    lab.kill_servers()
+    dumps = spy(monkeypatch, alice.control, "dump")
+    alice.app.ping(bob.eid)
+    lab.run(3)
+    assert dumps.call_count >= 3
