@@ -16,7 +16,12 @@ Call: TypeAlias = tuple[str, Mapping[int, int]]
 ALLOW = 0x7FFF0000
 _ERRNO = 0x00050000
 _EQUAL = 4
-_COMPARISON = struct.Struct("IIQ8x")  # scmp_arg_cmp: position, operator, value
+_MASKED_EQUAL = 7
+_COMPARISON = struct.Struct("IIQQ")  # scmp_arg_cmp: position, operator, and its two operands
+
+
+class Flag(int):
+    """A value in a ``Call`` that matches every argument with these bits set."""
 
 
 def fail_with(code: int) -> int:
@@ -35,7 +40,7 @@ def install(calls: Iterable[Call], action: int, *, otherwise: int) -> None:
     rules = ctypes.c_void_p(library.seccomp_init(otherwise))
     for name, values in calls:
         number = library.seccomp_syscall_resolve_name(name.encode())
-        tests = b"".join(_COMPARISON.pack(place, _EQUAL, value) for place, value in values.items())
+        tests = b"".join(_compare(place, value) for place, value in values.items())
         _check(library.seccomp_rule_add_array(rules, action, number, len(values), tests))
     _check(library.seccomp_load(rules))
     library.seccomp_release(rules)
@@ -48,6 +53,12 @@ def number_of(name: str) -> int | None:
     """
     number: int = _load().seccomp_syscall_resolve_name(name.encode())
     return number if number >= 0 else None
+
+
+def _compare(place: int, value: int) -> bytes:
+    if isinstance(value, Flag):
+        return _COMPARISON.pack(place, _MASKED_EQUAL, value, value)
+    return _COMPARISON.pack(place, _EQUAL, value, 0)
 
 
 def _load() -> ctypes.CDLL:

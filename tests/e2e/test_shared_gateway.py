@@ -91,7 +91,7 @@ NO_INITIATIONS = f"""table ip idle {{
 }}"""
 # It prints the statements that succeed, each tried in a copy of the worker's process.
 TRY_AS_WORKER = """
-import ctypes, socket, subprocess
+import socket
 from wgmap_agent.shared_gateway.syscalls import *
 for statement in sys.argv[1:]:
     if os.fork() == 0:
@@ -393,6 +393,8 @@ def test_code_in_a_worker_reaches_no_other_worker_and_not_the_machine(
         f"open('/run/worker/{machine.slot('evil')}/version', 'a')",
         "open('/proc/sys/user/max_user_namespaces', 'wb', 0).write(b'1')",
         "unshare(CLONE_NEWUSER)",
+        "unshare(CLONE_NEWNET | CLONE_NEWNS)",
+        "socket.socket(socket.AF_INET, socket.SOCK_RAW, 1)",  # It has no rights in this network.
         "mount_tmpfs(Path('/run/tenant'), '')",
         "unmount(Path('/run'))",
         "set_read_only(Path('/run/worker'), False)",
@@ -520,12 +522,12 @@ def test_an_upgrade_and_a_crashed_resolver_lose_no_packet(gateway: SharedGateway
     version, orders = directory / "version", directory / "../orders.json"
     resolver = machine.pid("basic", "resolver")
     with no_loss(gateway, *TENANTS):
+        kill(resolver)
+        wait_for_new_resolver(machine, "basic", resolver)
         machine.stop()
         installed = Version(*version.read_text().split(" "))
         version.write_text(" ".join(installed._replace(basis="former-release")))
         orders.write_text(json.dumps(json.loads(orders.read_text()) | {"release": "former"}))
-        kill(resolver)
-        wait_for_new_resolver(machine, "basic", resolver)
         machine.start()
         wait_for_new_agent(machine, "acme", threads["acme"])
     assert machine.thread("basic") == threads["basic"]

@@ -98,15 +98,16 @@ def enter(directory: Path, worker: Worker) -> Sandbox:
     The directory is then at WORKER_HOME. Raises OSError.
     """
     with (directory / USERNS).open("rb") as user_namespace:
-        # The machine's user namespace makes these mounts, so the worker cannot undo them.
-        syscalls.unshare(syscalls.CLONE_NEWNS)
+        # The machine's user namespace owns these, so the worker can neither undo the mounts nor
+        # configure the empty network of its main thread.
+        syscalls.unshare(syscalls.CLONE_NEWNS | syscalls.CLONE_NEWNET)
         _mount_files(directory)
         os.setgroups([])
         bare_mounts = _make_bare_mounts(user_namespace.fileno())
         syscalls.setns(user_namespace.fileno(), syscalls.CLONE_NEWUSER)
     os.setresgid(0, 0, 0)
     os.setresuid(0, 0, 0)
-    syscalls.unshare(syscalls.CLONE_NEWNET | syscalls.CLONE_NEWNS | syscalls.CLONE_NEWIPC)
+    syscalls.unshare(syscalls.CLONE_NEWNS | syscalls.CLONE_NEWIPC)
     _limit_user_namespace()
     _drop_privileges()
     for name in os.environ.keys() - _KEPT_VARIABLES:
@@ -216,8 +217,17 @@ def _drop_privileges() -> None:
     syscalls.set_capabilities(list(Capability), passed_on=())
     syscalls.prctl(syscalls.PR_SET_NO_NEW_PRIVS, 1)
     syscalls.prctl(syscalls.PR_SET_DUMPABLE, 0)  # A wireguard-go has the user of one thread.
-    calls = [(name, {}) for name in _FORBIDDEN_CALLS if seccomp.number_of(name)]
+    _forbid_calls()
+
+
+def _forbid_calls() -> None:
+    calls: list[seccomp.Call] = [(name, {}) for name in _FORBIDDEN_CALLS if seccomp.number_of(name)]
+    # In a network namespace of its own, a worker would escape the supervisor's quota of neighbours.
+    new_network = {0: seccomp.Flag(syscalls.CLONE_NEWNET)}
+    calls += [("unshare", new_network), ("clone", new_network)]
     seccomp.install(calls, seccomp.fail_with(errno.EPERM), otherwise=seccomp.ALLOW)
+    # A filter cannot read the flags of clone3. After this error, libc uses clone.
+    seccomp.install([("clone3", {})], seccomp.fail_with(errno.ENOSYS), otherwise=seccomp.ALLOW)
 
 
 # A tenant's ring
