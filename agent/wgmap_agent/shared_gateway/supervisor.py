@@ -89,8 +89,8 @@ def remove_all(config: TenantsConfig, *, keeps_counters: bool = False) -> None:
         if status.lock(config.directory, fcntl.LOCK_EX) is None:
             raise ConflictError(f"{config.directory}: in use by a supervisor; stop that first")
         installed = slots.installed()
-        for slot in installed:
-            slots.disconnect(slot)
+        with ThreadPoolExecutor() as threads:  # The deletion of a link mostly waits.
+            list(threads.map(slots.disconnect, installed))
         slots.remove(installed)
         if not keeps_counters:
             table.remove()

@@ -6,8 +6,9 @@ import threading
 from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, call
 
 import pytest
 
@@ -39,6 +40,9 @@ class Bed:
     def hang(self, *_: object) -> dict[str, object]:
         self.is_over.wait()
         return {}
+
+    def is_disconnected(self, slot: int) -> bool:
+        return call(slot) in self.slots.disconnect.call_args_list
 
     def new_list(self) -> TenantList | None:
         with suppress(queue.Empty):
@@ -111,8 +115,7 @@ async def test_a_first_start_of_5000_delays_no_suspension_and_no_failover(
     bed.workers.set_role.assert_called_with(has_address=True)
     for slot in range(SERVED):  # The first one's worker never lets go of it.
         bed.answers.put(listing(since="cursor", vacated=(slot,)))
-        await eventually(lambda slot=slot: bed.slots.disconnect.call_count == slot + 1)
-        bed.slots.disconnect.assert_called_with(slot)
+        await eventually(partial(bed.is_disconnected, slot))
 
 
 async def test_a_new_supervisor_gives_the_role_before_it_orders_any_tenant(bed: Bed) -> None:
@@ -135,5 +138,5 @@ async def test_waiting_removals_share_a_batch_and_one_failure_spares_the_others(
     for slots in (range(4), range(4, 8)):
         await asyncio.gather(*(runner.run(Job(Step.REMOVE, each, *[None] * 3)) for each in slots))
     assert batches == [{0}, {1, 2, 3}, {1}, {2}, {3}, {4}, {5, 6, 7}]
-    assert [call.args[1].slot for call in core.on_failure.call_args_list] == [2]
+    assert [each.args[1].slot for each in core.on_failure.call_args_list] == [2]
     assert core.on_done.call_count == 7
