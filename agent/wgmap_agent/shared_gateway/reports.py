@@ -60,6 +60,9 @@ class Reporter:
     async def report(self, counters: Counters) -> None:
         """Send a report with these counters."""
         report = self._overview.report()
+        if self._reported and self._usage.has_ended_beyond(counters):
+            # Once a tenant's slot is free, the servers may delete it, and count no more for it.
+            report = replace(report, slots=tuple(sorted({*self._reported.slots, *report.slots})))
         await self._send(replace(report, counters=dict(counters)))
         self._reported = report
         self._reported_at = now()

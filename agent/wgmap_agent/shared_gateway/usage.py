@@ -54,6 +54,10 @@ class GatewayUsage:
         """Return each tenant's oldest ended counters that the servers have not confirmed."""
         return {tenant: epochs[0] for tenant, epochs in islice(self._ended.items(), MAX_COUNTERS)}
 
+    def has_ended_beyond(self, counters: Counters) -> bool:
+        """Return whether some ended counters are not among these."""
+        return any(epochs != [counters.get(tenant)] for tenant, epochs in self._ended.items())
+
     def due(self, now: float, *, is_large: bool) -> dict[str, TenantBytes]:
         """Return the counters for the report that follows a sample."""
         return self._after_ended(self._schedule.due(now, is_large=is_large))

@@ -7,7 +7,7 @@ import pytest
 
 from support.sim.gateway_machine import GatewayMachine, tenant
 from wgmap.errors import TooFastError, UnavailableError
-from wgmap.protocol.shared_gateways import SeatReport, TenantBytes
+from wgmap.protocol.shared_gateways import MAX_COUNTERS, SeatReport, TenantBytes
 from wgmap_agent.shared_gateway import reports
 from wgmap_agent.shared_gateway.usage import GatewayUsage
 
@@ -43,6 +43,23 @@ async def test_a_report_follows_news_after_a_gap_and_otherwise_only_a_sample(
     assert sent[3] == SeatReport(slots=(0,))
     assert sent[20].counters.keys() == {"former"}
     assert sample.await_count == 2
+
+
+async def test_no_slot_is_reported_as_free_before_its_last_counters() -> None:
+    machine = GatewayMachine()
+    machine.give_list([tenant(0)])
+    usage = GatewayUsage()
+    send = AsyncMock()
+    reporter = reports.Reporter(machine.overview, usage, send, is_restart=False)
+    await reporter.report({})
+    machine.give_list(vacated=[0])
+    usage.on_removal({f"flushed{number}": TenantBytes("a") for number in range(MAX_COUNTERS)})
+    usage.on_removal({"tenant0": TenantBytes("a", exit_in=1)})
+    await reporter.report(usage.ended())
+    await reporter.report(usage.ended())
+    sent = [each.args[0] for each in send.await_args_list]
+    assert [each.slots for each in sent] == [(0,), (0,), ()]
+    assert "tenant0" in sent[-1].counters
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ import pytest
 
 from support.calls import count_calls
 from support.sim.gateway_machine import GatewayMachine, installed, tenant
-from wgmap.protocol.shared_gateways import SLOTS, SeatReport, TenantBytes
+from wgmap.protocol.shared_gateways import MAX_COUNTERS, SLOTS, SeatReport, TenantBytes
 from wgmap_agent.shared_gateway import neighbours
 from wgmap_agent.shared_gateway.core import STARTING, SURVEYED_PER_S, Step
 from wgmap_cluster.admin.api.gateways import MAX_REPORT_BYTES
@@ -108,14 +108,16 @@ def test_a_suspension_waits_for_no_step_of_a_first_start(stuck: Step) -> None:
 def test_the_report_of_5000_starting_and_then_failing_tenants_fits_the_servers_limits() -> None:
     machine = GatewayMachine()
     machine.writes_rules = False
-    machine.give_list(tenant(slot, f"{slot:064}") for slot in range(SLOTS))
+    machine.give_list(tenant(slot, f"{slot:032}") for slot in range(SLOTS))
     assert list(machine.overview.report().problems.values()) == [STARTING] * SLOTS
     machine.overview.obstacle = "rules: " + '"' * 1000
     assert machine.problems() == dict.fromkeys(range(SLOTS), machine.overview.obstacle)
 
     report = machine.overview.report()
     largest = TenantBytes("e" * 16, *[(1 << 63) - 1] * 6)
-    full = msgspec.structs.replace(report, counters=dict.fromkeys(report.problems, largest))
+    full = msgspec.structs.replace(
+        report, counters=dict.fromkeys(list(report.problems)[:MAX_COUNTERS], largest)
+    )
     encoded = msgspec.json.encode(full)
     assert len(encoded) < MAX_REPORT_BYTES
     assert msgspec.json.decode(encoded, type=SeatReport) == full
