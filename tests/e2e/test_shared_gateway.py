@@ -264,6 +264,47 @@ def succeeding(machine: Machine, program: str, commands: list[str]) -> list[str]
     return done.stdout.splitlines()
 
 
+def page_faults_of_ended_children(pid: int) -> int:
+    """Return ``cminflt`` of proc_pid_stat(5), which grows with each program that a process runs."""
+    return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[8])
+
+
+def fail_over_without_programs(gateway: SharedGateway, tenant: str) -> None:
+    """Move the address; assert that no supervisor and no worker of a tenant runs a program."""
+    former = holder(gateway)
+    successor = gateway.standby()
+    parents = []
+    for machine in gateway.machines:
+        assert machine.supervisor is not None
+        parents += psutil.Process(machine.supervisor.pid), psutil.Process(machine.pid(tenant))
+
+    def read_member(machine: Machine) -> tuple[bool, int, list[str]]:
+        """Return whether a member is settled, its number of devices, and its base chains."""
+        status = observation.agent_status(machine.socket(tenant)) or {}
+        chains = machine.namespace_of(tenant).run("nft", "list chains").splitlines()
+        hooks = sorted(line for line in chains if " hook " in line)
+        return status.get("settled", False), (status.get("gateway") or {}).get("known", 0), hooks
+
+    def is_idle() -> bool:
+        """Return whether the standby has caught up, and no nft or ip is under way."""
+        first, second = map(read_member, gateway.machines)
+        with suppress(psutil.NoSuchProcess):
+            names = {child.name() for parent in parents for child in parent.children()}
+            return first == second and all(first) and names.isdisjoint({"nft", "ip", "timeout"})
+        return False
+
+    wait_until(is_idle, gateway.describe)
+    before = [page_faults_of_ended_children(parent.pid) for parent in parents]
+    assert all(before)  # Each has run programs to set the tenant up.
+    gateway.move_address(successor)
+    wait_until(lambda: gateway.holders("ms1")[tenant] == successor.seat, gateway.describe)
+    wait_until(lambda: is_active(successor, tenant) and not is_active(former, tenant), "the roles")
+    status_of_successor = partial(observation.agent_status, successor.socket(tenant))
+    wait_until(lambda: (status_of_successor() or {})["gateway"]["connected"], "a device's session")
+    wait_until(is_idle, gateway.describe)
+    assert [page_faults_of_ended_children(parent.pid) for parent in parents] == before
+
+
 def show_tenants(machine: Machine) -> tuple[int, str]:
     done = execute(program("wgmap-agent"), "tenants", "--check", f"--dir={machine.directory}")
     return done.returncode, done.stdout
@@ -288,6 +329,35 @@ def test_each_phone_reaches_its_own_host_and_resolves_names(gateway: SharedGatew
         for phone in gateway.phones.values():
             assert phone.run("getent", "ahostsv4", HOST_NAME).split()[0] == HOST
             assert phone.run("getent", "ahostsv4", PUBLIC_NAME).split()[0] == WEB
+
+
+@pytest.mark.guarantee
+def test_a_failover_runs_no_program_and_leaves_the_standby_silent_and_uncounted(
+    gateway: SharedGateway,
+) -> None:
+    former = holder(gateway)
+    phone = gateway.phones["basic"]
+    inside = former.namespace_of("basic")
+
+    def counted() -> dict[str, int]:
+        counters = read_counters(former.namespace)
+        return {name: value for name, value in counters.items() if name.startswith("gateway")}
+
+    def sent_to_devices() -> int:
+        listed = inside.ip("-json", "-stats", "link", "show", "wgm-gateway")
+        return int(json.loads(listed)[0]["stats64"]["tx"]["packets"])
+
+    fail_over_without_programs(gateway, "basic")
+    counted_before = counted()
+    sent_before = sent_to_devices()
+    with listening(phone.netns, str(phone.addresses[0]), SERVICE) as receiver:
+        # The standby routes this to the phone, and the phone still knows their former session.
+        with open_socket(inside.name, HOST, "udp") as client:
+            client.sendto(b"from the standby", (str(phone.addresses[0]), PORT))
+        wait_until(lambda: sent_to_devices() > sent_before, "the standby's WireGuard has it")
+        wait_until_working(gateway, *TENANTS)
+        assert not drain(receiver)
+    assert counted() == counted_before
 
 
 def test_a_wrong_key_and_the_other_seat_are_refused(gateway: SharedGateway) -> None:
@@ -917,7 +987,7 @@ def test_two_stock_routers_keep_their_lans(gateway: SharedGateway, tmp_path: Pat
         router = End(east.peer, east.netns.removesuffix("-lan"), f"{EAST}.1")
         for is_after_failover in (False, True):
             if is_after_failover:
-                gateway.move_address(gateway.standby())
+                fail_over_without_programs(gateway, "acme")
             never_limit_icmp(holder(gateway).namespace_of("acme").name)
             wait_for_outcome(Outcome.PROHIBITED, east, west, SERVICE)
             wait_for_outcome(Outcome.PROHIBITED, phone, west, SERVICE)
