@@ -102,7 +102,7 @@ def kill_members(namespaces: Iterable[Path]) -> None:
             return
         for pid in members:
             end_process(pid, signal.SIGKILL)
-    raise WgmapError(f"the processes {members} of removed tenants do not end")
+    raise WgmapError("the processes of removed tenants do not end")
 
 
 def _is_member(process: Path, namespaces: Collection[tuple[int, int]]) -> bool:

@@ -20,7 +20,7 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
-from typing import NoReturn
+from typing import Any, NoReturn
 
 import msgspec
 
@@ -302,7 +302,8 @@ class _Tenant:
     async def _start_agent(self, starts: asyncio.Semaphore) -> AgentThread | None:
         """Start a thread in its turn, and wait for the costly part; None if it is unwanted."""
         turn = asyncio.create_task(starts.acquire())
-        await asyncio.wait([turn, self._agent_unwanted], return_when=asyncio.FIRST_COMPLETED)
+        either: list[asyncio.Future[Any]] = [turn, self._agent_unwanted]
+        await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
         if turn.cancel():
             return None
         try:

@@ -197,12 +197,15 @@ class Machine:
         if worker is None:
             return None
         uid = self._slots().uid(self.slot(tenant))
+        own = []
         with suppress(psutil.NoSuchProcess):
-            threads = [psutil.Process(thread.id) for thread in psutil.Process(worker).threads()]
-            # The tenant's other threads are started by that one, so they are younger.
-            own = [(each.create_time(), each.pid) for each in threads if each.uids().real == uid]
-            return min(own)[1] if own else None
-        return None
+            for each in psutil.Process(worker).threads():
+                with suppress(psutil.NoSuchProcess):  # Some threads live only for a moment.
+                    thread = psutil.Process(each.id)
+                    if thread.uids().real == uid:
+                        own.append((thread.create_time(), thread.pid))
+        # The tenant's other threads are started by that one, so they are younger.
+        return min(own)[1] if own else None
 
     def as_worker(self, tenant: str, code: str, *arguments: str) -> list[str]:
         """Return the command line that runs Python code with all rights of a tenant's worker.
