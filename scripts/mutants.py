@@ -38,6 +38,8 @@ CHAOS_SEEDS = (1, 2)  # A single seed may not trigger the bug.
 CHAOS_TIMEOUT_S = 900 * TIME_SCALE
 # Only the load that these mutants need. With many clients, a lost write is not soon overwritten.
 SCENARIO = """
+[run]
+shared_gateway = {shared_gateway}
 [load]
 clients = 150
 askers = 8
@@ -165,7 +167,10 @@ def run_chaos(mutant: Mutant) -> str | None:
 
 def _run_scenario(mutant: Mutant, seed: int, base: Path, env: Mapping[str, str]) -> str | None:
     """Run one chaos scenario on the mutated packages in ``base``, and return its verdict."""
-    (base / "scenario.toml").write_text(SCENARIO.format(kinds=json.dumps(list(mutant.kinds))))
+    needs_gateway = any("shared gateway" in kind for kind in mutant.kinds)
+    kinds = json.dumps(list(mutant.kinds))
+    scenario = SCENARIO.format(kinds=kinds, shared_gateway=json.dumps(needs_gateway))
+    (base / "scenario.toml").write_text(scenario)
     program = ROOT / ".venv/bin/wgmap-chaos"
     options = ("--scenario", base / "scenario.toml", "--seed", str(seed), "--out", base / "out")
     sizes = ("--servers", "3", "--agents", "3", "--minutes", str(mutant.minutes))
