@@ -57,7 +57,8 @@ TIMEOUT_S = 600.0  # It only ends a step that is stuck.
 # The fields of /proc/meminfo that the kernel cannot reclaim. VmallocUsed has the threads' stacks.
 KERNEL_MEMORY = "SUnreclaim", "PageTables", "Percpu", "VmallocUsed", "Shmem"
 TARGETS = [
-    Target.at_most("tenants/idle", "datagrams of a tenant", 6),
+    # WireGuard's keepalives alone are five datagrams a minute, but they reach no responder.
+    Target.at_most("tenants/idle", "messages of a tenant", 6),
     Target.at_most("tenants/idle", "processor time of a tenant", 0.5),
     Target.at_most("tenants/idle", "memory of a tenant", 4),
     Target.at_most("tenants/move", "processor time for a tenant", 30),
@@ -75,6 +76,7 @@ class Cost(NamedTuple):
     wireguard_mb: float
     kernel_mb: float  # half of the whole lab's growth since it had no tenants
     cpu_ms_per_s: float  # with wireguard-go
+    wireguard_ms_per_s: float
     datagrams_per_minute: float  # on the underlay, so with WireGuard's handshakes and keepalives
     messages_per_minute: float  # inside the control tunnels
 
@@ -82,8 +84,10 @@ class Cost(NamedTuple):
 class CpuMeter:
     """Measures the CPU time of a machine's processes since its creation, also of new processes."""
 
-    def __init__(self, machine: Machine) -> None:
+    def __init__(self, machine: Machine, program: str = "") -> None:
+        """Start measuring all processes, or only those of one program."""
         self._machine = machine
+        self._program = program
         self._before = self._read()
 
     def used_s(self) -> float:
@@ -91,7 +95,8 @@ class CpuMeter:
         return sum(used - self._before.get(pid, 0.0) for pid, used in self._read().items())
 
     def _read(self) -> dict[int, float]:
-        return {process.pid: used for process, used in _each_process(self._machine, cpu_s)}
+        readings = _each_process(self._machine, cpu_s)
+        return {pid: used for pid, program, used in readings if self._program in ("", program)}
 
 
 def measure(run: Run) -> Iterator[Sample]:
@@ -130,6 +135,7 @@ def compare(before: Cost, after: Cost) -> Iterator[Sample]:
     yield sample("memory of its wireguard-go", growth("wireguard_mb"), "MB")
     yield sample("memory of the kernel for it", growth("kernel_mb"), "MB")
     yield sample("processor time of a tenant", growth("cpu_ms_per_s"), "ms/s")
+    yield sample("processor time of its wireguard-go", growth("wireguard_ms_per_s"), "ms/s")
     # The baseline is too short for rare datagrams, and a machine sends none of its own.
     yield sample("datagrams of a tenant", after.datagrams_per_minute / after.tenants, "1/min")
     yield sample("messages of a tenant", after.messages_per_minute / after.tenants, "1/min")
@@ -189,12 +195,14 @@ class Pair:
         """Watch the idle pair for a time."""
         time.sleep(self._settle_s)
         meter = CpuMeter(self._holder)
+        wireguard_meter = CpuMeter(self._holder, WIREGUARD)
         counts_before = self._read_counts()
         started_at = now()
         time.sleep(seconds)
         counts = self._read_counts()
         elapsed_s = now() - started_at
         used_s = meter.used_s()
+        wireguard_s = wireguard_meter.used_s()
         per_minute = {
             name: 60 * (counts[name] - counts_before[name]) / elapsed_s for name in counts
         }
@@ -205,6 +213,7 @@ class Pair:
             wireguard_mb=wireguard_mb,
             kernel_mb=(_kernel_mb() - self._empty_kernel_mb) / len(SEATS),
             cpu_ms_per_s=1e3 * used_s / elapsed_s,
+            wireguard_ms_per_s=1e3 * wireguard_s / elapsed_s,
             datagrams_per_minute=per_minute["datagrams"],
             messages_per_minute=per_minute["messages"],
         )
@@ -353,14 +362,16 @@ class Pair:
             yield [await stack.enter_async_context(flow) for flow in flows]
 
     def _wait_until_served(self) -> None:
-        """Wait until the API says that both machines serve every tenant."""
+        """Wait until both machines say that they serve every tenant, and so does the API."""
+        served = dict.fromkeys(self._tenants, "")
 
         def are_served() -> bool:
+            if any(machine.problems() != served for machine in self._gateway.machines):
+                return False
             slots = self._api.get(f"/v1/gateways/{NAME}")["slots"]
             return all((slot["state"], slot["problem"]) == ("served", None) for slot in slots)
 
-        self._wait(are_served, "the API shows all tenants as served", SLOW_POLL_S)
-        self._gateway.wait_until_serving(*self._tenants)
+        self._wait(are_served, "all tenants are served", SLOW_POLL_S)
 
     def _wait_for_holder(self) -> None:
         wanted = dict.fromkeys(self._tenants, self._holder.seat)
@@ -399,25 +410,19 @@ def _is_silent(flow: Flow) -> bool:
 
 def _each_process(
     machine: Machine, read: Callable[[psutil.Process], float]
-) -> Iterator[tuple[psutil.Process, float]]:
-    """Yield the processes of a machine and its tenants with a reading, unless they have ended."""
+) -> Iterator[tuple[int, str, float]]:
+    """Yield the ID, the program and a reading of each process of a machine that still runs."""
     for pid in machine.pids():
         with suppress(psutil.NoSuchProcess, OSError):
             process = psutil.Process(pid)
-            yield process, read(process)
+            yield pid, process.name(), read(process)
 
 
 def _memory_mb(machine: Machine) -> tuple[float, float]:
     """Return the unshared memory (USS) of a machine without wireguard-go, and of wireguard-go."""
-
-    def total_mb(*, is_wireguard: bool) -> float:
-        def read(process: psutil.Process) -> float:
-            is_counted = (process.name() == WIREGUARD) == is_wireguard
-            return process.memory_full_info().uss if is_counted else 0
-
-        return sum(size for _, size in _each_process(machine, read)) / 1e6
-
-    return total_mb(is_wireguard=False), total_mb(is_wireguard=True)
+    sizes = list(_each_process(machine, lambda process: process.memory_full_info().uss / 1e6))
+    wireguard_mb = sum(size for _, program, size in sizes if program == WIREGUARD)
+    return sum(size for _, _, size in sizes) - wireguard_mb, wireguard_mb
 
 
 def _kernel_mb() -> float:
