@@ -33,6 +33,7 @@ from wgmap_agent.gateway import table
 from wgmap_agent.host.desired import MAX_LINK_ROUTES
 from wgmap_agent.host.firewall.table import table_name
 from wgmap_chaos.crowd import noise
+from wgmap_chaos.faults.packet_loss import ALL_PACKETS, Loss, losing
 from wgmap_chaos.lab.devices import StockDevice
 from wgmap_chaos.lab.namespace import Namespace, socket_in
 from wgmap_chaos.lab.observation import wireguard_pids
@@ -559,6 +560,31 @@ def test_a_split_brain_heals(site: Lab, phone: StockDevice) -> None:
 
 
 # The life cycle
+
+
+def test_a_quiet_gateway_keeps_its_hosts_firewall_open_and_sends_the_server_nothing_for_that(
+    site: Lab,
+) -> None:
+    """The openers get a conntrack zone of their own, in which no poll can make the entry."""
+    netns = site.netns("a2")
+    server = site.file.servers[0]
+    opener = f"udp sport {GATEWAY_PORT} udp length 8"
+    rules = f"""table inet openers {{
+        chain a {{ type filter hook output priority raw; {opener} ct zone set 7; }}
+        chain b {{ type filter hook output priority 0; {opener} ct status confirmed counter; }}
+    }}"""
+
+    def is_tracked() -> bool:
+        return "packets 0 " not in site.run(netns, "nft", "list table inet openers")
+
+    wait_until(lambda: gateway(site, "a2").get("is_subscribed"), "the gateway has subscribed")
+    with losing(Loss(server.netns, server.control_interface, opener, ALL_PACKETS)) as arrivals:
+        site.run(netns, "nft", rules)
+        try:
+            wait_until(is_tracked, "an opener finds the entry of an earlier one")
+        finally:
+            site.run(netns, "nft", "delete table inet openers")
+        assert arrivals.lost()[0] == 0
 
 
 def test_a_restart_of_the_agent_loses_no_packet(site: Lab, phone: StockDevice) -> None:
