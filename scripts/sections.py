@@ -664,7 +664,7 @@ def _pair_size() -> str:
             f"{needs.start_s / 60:.0f} min",
             f"{needs.worker_restart_s:.0f} s",
         )
-        return f"{needs.tenants:,}", *memory, f"{needs.idle_cores:.1f}", *times, basis
+        return f"{needs.tenants:,}", *memory, f"{needs.idle_cores:.2f}", *times, basis
 
     computed = f"**computed**, for {sizing.PAIR_CORES} cores"
     rows = (
