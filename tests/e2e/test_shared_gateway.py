@@ -273,7 +273,7 @@ def fail_over_without_programs(gateway: SharedGateway, tenant: str) -> None:
     """Move the address; assert that no supervisor and no worker of a tenant runs a program."""
     former = holder(gateway)
     successor = gateway.standby()
-    parents = []
+    parents: list[psutil.Process] = []
     for machine in gateway.machines:
         assert machine.supervisor is not None
         parents += psutil.Process(machine.supervisor.pid), psutil.Process(machine.pid(tenant))
