@@ -75,7 +75,7 @@ class Cost(NamedTuple):
     memory_mb: float  # unshared (USS), without wireguard-go
     wireguard_mb: float
     kernel_mb: float  # half of the whole lab's growth since it had no tenants
-    cpu_ms_per_s: float  # with wireguard-go
+    cpu_ms_per_s: float  # without wireguard-go
     wireguard_ms_per_s: float
     datagrams_per_minute: float  # on the underlay, so with WireGuard's handshakes and keepalives
     messages_per_minute: float  # inside the control tunnels
@@ -212,7 +212,7 @@ class Pair:
             memory_mb=memory_mb,
             wireguard_mb=wireguard_mb,
             kernel_mb=(_kernel_mb() - self._empty_kernel_mb) / len(SEATS),
-            cpu_ms_per_s=1e3 * used_s / elapsed_s,
+            cpu_ms_per_s=1e3 * (used_s - wireguard_s) / elapsed_s,
             wireguard_ms_per_s=1e3 * wireguard_s / elapsed_s,
             datagrams_per_minute=per_minute["datagrams"],
             messages_per_minute=per_minute["messages"],
@@ -228,7 +228,7 @@ class Pair:
         yield sample("memory", cost.memory_mb, "MB")
         yield sample("memory of wireguard-go", cost.wireguard_mb, "MB")
         yield sample("memory of the kernel", cost.kernel_mb, "MB")
-        yield sample("load", cost.cpu_ms_per_s, "ms/s")
+        yield sample("load", cost.cpu_ms_per_s + cost.wireguard_ms_per_s, "ms/s")
 
     def _start_counting(self) -> None:
         server = self._lab.server(SERVER)

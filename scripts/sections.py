@@ -438,7 +438,7 @@ def _tenants() -> str:
         row("its share of the kernel's memory", "idle", "memory of the kernel for it", "{:.1f} MB"),
         row("the memory of its wireguard-go", "idle", "memory of its wireguard-go", "{:.1f} MB"),
         row("its idle CPU time", "idle", "processor time of a tenant", "{:.2f} ms/s"),
-        row("of which wireguard-go", "idle", "processor time of its wireguard-go", "{:.2f} ms/s"),
+        row("the idle CPU time of its wireguard-go", "idle", "processor time of its wireguard-go", "{:.2f} ms/s"),
         row("CPU time of its first start", "start", cpu, "{:,.0f} ms"),
         row(
             "an idle tenant's datagrams that reach the responder",
