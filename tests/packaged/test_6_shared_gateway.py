@@ -218,6 +218,8 @@ async def test_a_killed_worker_loses_no_packet_and_its_names_resolve(pair: Pair)
     def kill() -> None:
         pid = pair.worker_pid(pair.tenants[0])
         os.kill(pid, signal.SIGKILL)
+        # A dying worker would still take the query.
+        wait_until(lambda: pair.worker_pid(pair.tenants[0]) != pid, "the worker has ended")
         for tenant in pair.tenants[:2]:
             assert resolve(tenant, "example.net") == PUBLIC
         for tenant in pair.tenants[:2]:

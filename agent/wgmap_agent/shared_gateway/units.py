@@ -51,9 +51,11 @@ class UnitLauncher:
         """Stop the two units that release 0.3 had for each slot."""
         programs = "agent", "resolver"
         units = [f"wgmap-tenant-{name}@{slot}.service" for slot in slots for name in programs]
-        # The upgrade has deleted their files, so systemd knows only those that still run.
-        with suppress(WgmapError):
-            systemctl("stop", *units)
+        # The upgrade has deleted their files. So systemd knows only those that still run, would
+        # wait 90 s for an agent that ignores SIGTERM, and would list a killed one as failed.
+        for command in (["kill", "--signal=KILL"], ["stop"], ["reset-failed"]):
+            with suppress(WgmapError):
+                systemctl(*command, *units)
 
 
 def unit_of(worker: Worker) -> str:
