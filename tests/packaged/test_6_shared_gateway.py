@@ -99,8 +99,9 @@ def wait_for_new_worker(pair: Pair, tenant: Tenant, old_pid: int) -> None:
     path = paths.TENANTS / str(tenant.slot) / SOCKET
 
     def serves() -> bool:
-        status = observation.agent_status(path)
-        return bool(status and status["registered"] and status["gateway"]["is_running"])
+        status = observation.agent_status(path) or {}
+        gateway = status.get("gateway")  # None until a server has named the agent's group
+        return bool(gateway and gateway["is_running"] and status["registered"])
 
     wait_until(serves, "the new agent serves")
 
