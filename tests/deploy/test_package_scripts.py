@@ -92,14 +92,14 @@ def test_a_failed_downgrade_brings_the_setting_and_the_supervisor_back(machine: 
     assert machine.calls.read_text().endswith("start wgmap-tenants\n")
 
 
-@pytest.mark.parametrize("slot", [LOW_SLOTS, SLOTS - 1])
-def test_a_high_slot_stops_a_downgrade_before_any_change(machine: Machine, slot: int) -> None:
+@pytest.mark.parametrize("slot", [LOW_SLOTS - 2, LOW_SLOTS, SLOTS - 1])
+def test_a_downgrade_warns_of_a_high_slot_and_still_removes_the_workers(
+    machine: Machine, slot: int
+) -> None:
     (machine.slots / str(slot)).mkdir()
     done = machine.run("prerm", "upgrade", OLD)
-    assert done.returncode == 1
-    assert f"serves slot {slot}" in done.stderr
-    assert machine.calls.read_text() == ""
-    assert machine.config.read_text() == SETTINGS
+    assert ("slots above 999" in done.stderr) == (slot >= LOW_SLOTS)
+    assert "empty-slots" in machine.calls.read_text()
 
 
 def test_a_purge_deletes_the_setting_that_waits_for_an_upgrade(machine: Machine) -> None:

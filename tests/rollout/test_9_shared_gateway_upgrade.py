@@ -163,17 +163,5 @@ def test_apt_upgrades_the_standby_and_the_active_machine(fleet: Pair) -> None:
     change_by_apt(fleet, __version__, ["wgmap-tenants-worker@0-99"])
 
 
-def test_apt_refuses_a_downgrade_while_a_high_slot_is_installed(fleet: Pair) -> None:
-    """Only the slot's directory is there, because the servers would need a thousand tenants."""
-    [name] = fleet.owners()
-    apt = f"apt-get install --yes --allow-downgrades /mnt/wgmap-agent_{OLD}-*.deb 2>&1"
-    with fleet.losing_no_ping():
-        slot = "/run/wgmap-tenants/1000"
-        output = fleet.on(name, f"mkdir {slot} && {apt}; rmdir {slot}", check=False)
-    assert "release 0.3 has none above 999" in output
-    assert fleet.on(name, "dpkg --audit") == ""
-    assert fleet.version(name) == __version__
-
-
 def test_the_playbook_rolls_back_with_one_failover(fleet: Pair) -> None:
     change_by_playbook(fleet, "rollback", OLD, OLD_UNITS)
