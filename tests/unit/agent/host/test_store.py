@@ -147,6 +147,16 @@ async def test_a_second_agent_cannot_lock_the_same_state_directory(
         Store(tmp_path, problems)
 
 
+async def test_the_directory_is_unlocked_even_if_the_last_write_raises(
+    tmp_path: Path, problems: Problems, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first = Store(tmp_path, problems)
+    monkeypatch.setattr(first, "_write", lambda: 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        first.close()
+    Store(tmp_path, problems).close()
+
+
 async def test_a_missing_control_key_is_an_error_but_a_damaged_data_key_is_regenerated(
     tmp_path: Path, opened: Store
 ) -> None:
