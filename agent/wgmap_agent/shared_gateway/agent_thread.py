@@ -14,7 +14,7 @@ from functools import partial
 
 from wgmap.errors import ConflictError, WgmapError
 from wgmap_agent.daemon.service import Service
-from wgmap_agent.shared_gateway import hosted
+from wgmap_agent.shared_gateway import hosted, time_slices
 from wgmap_agent.shared_gateway.hosted import Health
 from wgmap_agent.shared_gateway.sandbox import AGENT_CONFIG, HOME
 
@@ -130,7 +130,8 @@ class AgentThread:
         failure = ""
         try:
             self._confine()
-            asyncio.run(self._serve())
+            with asyncio.Runner(loop_factory=time_slices.new_event_loop) as runner:
+                runner.run(self._serve())
         except (WgmapError, OSError) as error:
             failure = str(error)
             self._has_found_lock = isinstance(error, ConflictError)

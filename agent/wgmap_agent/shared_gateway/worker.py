@@ -45,7 +45,7 @@ MIN_PAUSE_S = 2.0  # before a restart; it doubles while an agent keeps failing
 MAX_PAUSE_S = 60.0
 EXIT_S = 4.0  # for the agents to stop at SIGTERM; systemd waits 5 s
 # After this time, a busy thread must give Python's lock to a waiting one. The default is 5 ms,
-# which a quiet tenant would wait after each of its system calls.
+# which a quiet tenant would wait after each of its system calls. See also ``time_slices``.
 SWITCH_INTERVAL_S = 0.001
 _M_ARENA_MAX = -8  # mallopt(3)
 
@@ -110,6 +110,7 @@ async def _run(
 async def _limit_memory(tenants: "Tenants", gauge: budget.MemoryGauge) -> NoReturn:
     while True:
         await asyncio.sleep(agent_thread.CHECK_S)
+        tenants.measure()
         if gauge.is_nearly_full():
             tenants.restart_largest()
 
@@ -126,6 +127,7 @@ class Tenants:
         self._orders = Orders()
         self._tenants: dict[int, _Tenant] = {}
         self._adopted: dict[int, Resolver] = {}  # by slot, until its tenant starts
+        self._sizes: dict[int, int] = {}  # by slot, the estimated bytes of a tenant's tables
         self._starts = asyncio.Semaphore(MAX_STARTING)
         self._has_news = asyncio.Event()  # for the supervisor
         self._reporter: asyncio.Task[NoReturn] | None = None
@@ -179,15 +181,31 @@ class Tenants:
                     log.error("an agent is stuck; restarting the worker", tenant=tenant.order.name)
                     return
 
+    def measure(self) -> None:
+        """Note the size of each tenant's tables.
+
+        The kernel keeps them while an agent restarts. So a tenant keeps its size until it is served
+        again, or its memory would be blamed on the next largest.
+        """
+        sizes = {}
+        for slot, tenant in self._tenants.items():
+            size = tenant.agent.size if tenant.agent else 0
+            sizes[slot] = size if tenant.is_served else max(size, self._sizes.get(slot, 0))
+        self._sizes = sizes
+
     def restart_largest(self) -> None:
-        """Restart the agent that holds the most memory, if that is much."""
-        agents = {each.agent: each.order.name for each in self._tenants.values() if each.agent}
-        largest = max(agents, key=lambda agent: agent.size, default=None)
-        if largest is not None and largest.size >= budget.LARGE_TENANT_BYTES:
-            log.warning("memory is nearly full; restarting an agent", tenant=agents[largest])
-            largest.shrink()
-            largest.stop()
-            largest.ended.add_done_callback(lambda _: gc.collect())  # A service is full of cycles.
+        """Restart the agent of the tenant that holds the most memory, if that is much."""
+        self.measure()
+        slot = max(self._sizes, key=self._sizes.__getitem__, default=None)
+        if slot is None or self._sizes[slot] < budget.LARGE_TENANT_BYTES:
+            return
+        tenant = self._tenants[slot]
+        agent = tenant.agent
+        if agent is not None and agent.is_started:
+            log.warning("memory is nearly full; restarting an agent", tenant=tenant.order.name)
+            agent.shrink()
+            agent.stop()
+            agent.ended.add_done_callback(lambda _: gc.collect())  # A service is full of cycles.
 
     async def stop_agents(self) -> None:
         """Give all agents EXIT_S to save their state. The dnsmasqs keep running."""
@@ -251,6 +269,12 @@ class _Tenant:
         loop = asyncio.get_running_loop()
         self._agent_unwanted: asyncio.Future[None] = loop.create_future()
         self._resolver_unwanted: asyncio.Future[None] = loop.create_future()
+
+    @property
+    def is_served(self) -> bool:
+        """Whether its agent runs, and has no complaint."""
+        health = self.report.health
+        return bool(self.agent and self.agent.is_started and health and not health.complaint)
 
     async def run(self, starts: asyncio.Semaphore, record: Path, adopted: Resolver | None) -> None:
         """Run both programs until ``stop`` was called, and they have ended.

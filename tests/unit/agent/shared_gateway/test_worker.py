@@ -15,7 +15,15 @@ import pytest
 from support.waiting import eventually
 from wgmap.errors import ConflictError
 from wgmap_agent.daemon.footprint import Footprint
-from wgmap_agent.shared_gateway import agent_thread, budget, hosted, messages, resolver, worker
+from wgmap_agent.shared_gateway import (
+    agent_thread,
+    budget,
+    hosted,
+    messages,
+    resolver,
+    time_slices,
+    worker,
+)
 from wgmap_agent.shared_gateway.agent_thread import AgentThread
 from wgmap_agent.shared_gateway.hosted import Health
 from wgmap_agent.shared_gateway.messages import Order, Orders
@@ -217,6 +225,56 @@ async def test_near_the_memory_limit_only_a_large_tenant_is_restarted(bed: Bed) 
     await bed.wait_for_starts(a=1, b=2)
     assert not bed.services["a"][0].has_ended
     assert bed.services["b"][0].has_forgotten_pairs
+
+
+async def test_the_memory_of_a_restarting_tenant_is_not_blamed_on_its_neighbour(
+    bed: Bed, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(worker, "MIN_PAUSE_S", 3600)
+    bed.order(a="1", b="2")
+    await bed.wait_for_starts(a=1, b=2)
+    neighbour = bed.services["a"][0]
+    neighbour.devices = 1000
+    bed.services["b"][1].devices = 10_000
+    bed.tenants.restart_largest()
+    await eventually(lambda: bed.complaint(1))
+    bed.tenants.restart_largest()  # The kernel still has the tables of b.
+    bed.order(a="1", b="3")
+    await bed.wait_for_starts(a=1, b=3)
+    await eventually(lambda: bed.complaint(1) == "")
+    assert not neighbour.has_forgotten_pairs
+    assert not neighbour.has_ended
+
+    bed.tenants.restart_largest()  # Now b serves again, and is small.
+    await eventually(lambda: neighbour.has_ended)
+
+
+@pytest.mark.parametrize(
+    ("work_s", "rest_s", "pauses_ms"),
+    [(0.0011, 0.0, [2.2] * 5), (0.0011, 0.0004, []), (1.0, 0.0, [50.0] * 30)],
+    ids=["flooded", "with enough rest", "long callbacks"],
+)
+async def test_a_busy_agent_leaves_pythons_lock_to_the_others_after_each_time_slice(
+    monkeypatch: pytest.MonkeyPatch, work_s: float, rest_s: float, pauses_ms: list[float]
+) -> None:
+    clocks = {"cpu": 0.0, "wall": 0.0}
+    pauses: list[float] = []
+
+    async def serve(*_: object) -> None:
+        for _round in range(30):
+            clocks["cpu"] += work_s
+            clocks["wall"] += rest_s + work_s
+            await asyncio.sleep(0)
+
+    monkeypatch.setattr(time_slices, "thread_time", lambda: clocks["cpu"])
+    monkeypatch.setattr(time_slices, "now", lambda: clocks["wall"] + sum(pauses))
+    monkeypatch.setattr(time_slices, "sleep", pauses.append)
+    monkeypatch.setattr(agent_thread, "Service", FakeService)
+    monkeypatch.setattr(hosted, "serve", serve)
+    agent = AgentThread("a", Mock(), Mock())
+    agent.start()
+    assert await agent.ended == ""
+    assert [1000 * pause for pause in pauses] == pytest.approx(pauses_ms)
 
 
 @pytest.mark.parametrize(
