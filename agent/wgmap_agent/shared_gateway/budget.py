@@ -2,6 +2,7 @@
 
 The limits hold all its tenants while they are idle, and one of them at its worst. Tasks,
 descriptors and log lines cost nothing while unused, so there every tenant gets its worst case.
+But no worker gets more than half of the machine's memory or tasks, which a hostile one would take.
 """
 
 import os
@@ -27,22 +28,32 @@ INOTIFY_INSTANCES_PER_USER = 8
 INOTIFY_WATCHES_PER_USER = 32
 NEARLY_FULL = 0.9  # of the memory limit
 LARGE_TENANT_BYTES = 16 * _MB  # The restart of a smaller tenant would free too little.
+_MAX_MACHINE_SHARE = 0.5  # The sizing asks for twice the memory that is in use.
+_THREADS_MAX = Path("/proc/sys/kernel/threads-max")
 _UNIT_PREFIX = "wgmap-tenants-worker@"
 
 
 def unit_settings(slots: int) -> dict[str, str]:
-    """Return the limits of a worker's unit, by the names of systemd's settings."""
+    """Return the limits of a worker's unit, by the names of systemd's settings. Raises OSError."""
     idle = _PROCESS_BYTES + slots * (tenant_bounds.IDLE_BYTES + _PROGRAM_BYTES)
     worst = idle + tenant_bounds.SHARED_CACHE_BYTES + tenant_bounds.MAX_BYTES
     lines = SOURCE_RATE.burst + 60 * SOURCE_RATE.per_s + _PROGRAM_LOG_LINES
+    tasks = _PROCESS_TASKS + slots * (tenant_bounds.MAX_TASKS + _PROGRAM_TASKS)
+    machine_bytes, machine_tasks = _read_machine_size()
+    memory = min(worst / NEARLY_FULL, _MAX_MACHINE_SHARE * machine_bytes)
     return {
-        "MemoryMax": f"{worst / NEARLY_FULL / _MB:.0f}M",
+        "MemoryMax": f"{memory / _MB:.0f}M",
         "CPUQuota": f"{_CPU_PERCENT + slots * _CPU_PERCENT_PER_SLOT}%",
-        "TasksMax": str(_PROCESS_TASKS + slots * (tenant_bounds.MAX_TASKS + _PROGRAM_TASKS)),
+        "TasksMax": str(min(tasks, int(_MAX_MACHINE_SHARE * machine_tasks))),
         "LimitNOFILE": str(_PROCESS_DESCRIPTORS + slots * tenant_bounds.MAX_DESCRIPTORS),
         "LogRateLimitIntervalSec": "60",
         "LogRateLimitBurst": f"{slots * lines:.0f}",
     }
+
+
+def _read_machine_size() -> tuple[int, int]:
+    """Return the machine's memory in bytes, and the number of tasks that its kernel allows."""
+    return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"), int(_THREADS_MAX.read_text())
 
 
 class MemoryGauge:

@@ -20,6 +20,9 @@ class Launcher(Protocol):
     def stop(self, worker: Worker) -> None:
         """End a worker's process, if it runs, and wait for its exit. Its children keep running."""
 
+    def kill(self, worker: Worker) -> None:
+        """Kill a worker's process and, as far as the launcher knows them, its children."""
+
     def remove(self, worker: Worker) -> None:
         """Stop a worker for good, and delete all that the launcher has made for it."""
 

@@ -9,6 +9,7 @@ tenants, and the later ones only the changes.
 """
 
 from pathlib import Path
+from typing import Annotated
 
 import msgspec
 from msgspec import Struct
@@ -19,6 +20,7 @@ HEARTBEAT_S = 10.0  # at most, between two reports
 MIN_REPORT_GAP_S = 0.05
 REPORT_BYTES_PER_S = 256 << 10
 MAX_BYTES_PER_TENANT = 16 << 10  # in a report: twelve notes, if JSON escapes every character
+MAX_REVISION = 128  # characters; the supervisor keeps the reported one of each slot
 
 WORKERS = "workers"  # in the machine's directory; it has a directory for each worker, with:
 ORDERS = "orders.json"
@@ -46,7 +48,7 @@ class Orders(Struct):
 class TenantReport(Struct, frozen=True):
     """The state of a tenant that was started with one revision of its files."""
 
-    revision: str
+    revision: Annotated[str, msgspec.Meta(max_length=MAX_REVISION)]
     health: Health | None  # None until its agent has told
 
 

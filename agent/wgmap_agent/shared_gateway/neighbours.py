@@ -45,6 +45,11 @@ class Growth:
         return True
 
 
+def is_crowded(total: int) -> bool:
+    """Return whether a result of ``count_all`` is far beyond what honest tenants need."""
+    return total > TABLE_SIZE // 4
+
+
 def enlarge_tables() -> None:
     """Raise the size of the kernel's neighbour tables to TABLE_SIZE."""
     for family in ("ipv4", "ipv6"):

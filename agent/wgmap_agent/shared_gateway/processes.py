@@ -1,12 +1,14 @@
 """The launcher for a machine without systemd, such as a lab's. It sets no limits on resources."""
 
+import errno
 import os
 import select
 import signal
 import sys
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
+from typing import TypeAlias
 
 from wgmap.errors import WgmapError
 from wgmap.net.errors import named_errors
@@ -16,6 +18,9 @@ from wgmap_agent.shared_gateway.placement import Worker
 EXIT_TIMEOUT_S = 10.0  # after each signal
 KILL_ROUNDS = 5  # A process may fork while the others are killed.
 _START_TIME = 19  # the index among the fields after the name, in proc_pid_stat(5)
+_CATCH_UP_ROUNDS = 8  # Another worker that keeps making threads must not hold up a removal.
+
+_NamespaceId: TypeAlias = tuple[int, int]  # its device and inode
 
 
 class ProcessLauncher:
@@ -36,6 +41,11 @@ class ProcessLauncher:
             if pid := self.pid(worker):
                 end_process(pid, number)
         self.pid(worker)  # This reaps it.
+
+    def kill(self, worker: Worker) -> None:
+        """Kill a worker's process. This launcher does not know its children."""
+        if pid := self.pid(worker):
+            end_process(pid, signal.SIGKILL)
 
     def remove(self, worker: Worker) -> None:
         """End a worker's process. Its files go with its directory."""
@@ -77,46 +87,106 @@ def end_process(pid: int, number: signal.Signals) -> None:
         descriptor = os.pidfd_open(pid)
         try:
             signal.pidfd_send_signal(descriptor, number)
-            exits = select.poll()
-            exits.register(descriptor, select.POLLIN)
-            exits.poll(EXIT_TIMEOUT_S * 1000)
+            _has_exited(descriptor, EXIT_TIMEOUT_S)
         finally:
             os.close(descriptor)
 
 
-def kill_members(namespaces: Iterable[Path]) -> None:
-    """Kill the processes in some mounted network or user namespaces, and wait for their exit.
+def kill_members(networks: Iterable[Path], users: Mapping[Path, Container[int]]) -> None:
+    """Kill the processes in some network namespaces or of some users, and wait for their exit.
 
-    A process counts by its main thread, so a worker is not in its tenants' network namespaces.
-    Raises WgmapError if they do not end.
+    ``users`` has user IDs on the machine, by their user namespace. All namespaces are given as
+    mounts. A process counts by its main thread, so a worker is not in its tenants' network
+    namespaces. If only that thread has ended, the process has no network namespace, but still its
+    user. Raises WgmapError if they do not end.
     """
-    wanted = set(filter(None, map(_identify, namespaces)))
+    network_ids = set(filter(None, map(_identify, networks)))
+    users_by_id = {key: ids for path, ids in users.items() if (key := _identify(path))}
     for _ in range(KILL_ROUNDS):
-        members = [
-            int(process.name)
-            for process in Path("/proc").glob("[0-9]*")
+        killed = [
+            pid
+            for pid in _process_ids()
             # Our own main thread may be visiting such a namespace.
-            if _is_member(process, wanted) and int(process.name) != os.getpid()
+            if pid != os.getpid() and _is_member(pid, network_ids, users_by_id) and _kill(pid)
         ]
-        if not members:
+        if not killed:
             return
-        for pid in members:
-            end_process(pid, signal.SIGKILL)
+        for pid in killed:
+            _wait(pid)  # It sends no signal, because another process may have this ID by now.
     raise WgmapError("the processes of removed tenants do not end")
 
 
-def _is_member(process: Path, namespaces: Collection[tuple[int, int]]) -> bool:
-    if _identify(process / "ns/net") in namespaces:
+def _process_ids() -> Iterator[int]:
+    """Yield the IDs of all processes, and then those that the kernel has given out meanwhile.
+
+    A process that forks and exits again and again is no longer where a list has seen it.
+    """
+    last = _last_id()
+    yield from _list_processes()
+    for _ in range(_CATCH_UP_ROUNDS):
+        newest = _last_id()
+        if newest == last:
+            return
+        yield from range(last + 1, newest + 1) if newest > last else _list_processes()
+        last = newest
+
+
+def _list_processes() -> list[int]:
+    return [int(path.name) for path in Path("/proc").glob("[0-9]*")]
+
+
+def _last_id() -> int:
+    return int(Path("/proc/loadavg").read_text().split()[-1])
+
+
+def _is_member(
+    pid: int, networks: Container[_NamespaceId], users: Mapping[_NamespaceId, Container[int]]
+) -> bool:
+    process = Path("/proc", str(pid))
+    if _identify(process / "ns/net") in networks:
         return True
-    if _identify(process / "ns/user") not in namespaces:
+    user_namespace = _identify(process / "ns/user")
+    if user_namespace is None or user_namespace not in users:
         return False
-    # A zombie keeps its user namespace. It still needs killing if other threads of it run.
     with suppress(OSError):
-        return any(_identify(thread / "ns/net") for thread in (process / "task").iterdir())
+        return process.stat().st_uid in users[user_namespace]
     return False
 
 
-def _identify(namespace: Path) -> tuple[int, int] | None:
+def _kill(pid: int) -> bool:
+    """Send SIGKILL, and return True; False for a thread's ID, or if all threads have ended."""
+    try:
+        descriptor = os.pidfd_open(pid)
+    except OSError as error:
+        if error.errno in {errno.ESRCH, errno.EINVAL, errno.ENOENT}:
+            return False
+        raise
+    try:
+        if _has_exited(descriptor, 0):
+            return False
+        with suppress(ProcessLookupError):
+            signal.pidfd_send_signal(descriptor, signal.SIGKILL)
+        return True
+    finally:
+        os.close(descriptor)
+
+
+def _wait(pid: int) -> None:
+    with suppress(OSError):
+        descriptor = os.pidfd_open(pid)
+        try:
+            _has_exited(descriptor, EXIT_TIMEOUT_S)
+        finally:
+            os.close(descriptor)
+
+
+def _has_exited(descriptor: int, timeout_s: float) -> bool:
+    exits = select.poll()
+    exits.register(descriptor, select.POLLIN)
+    return bool(exits.poll(timeout_s * 1000))
+
+
+def _identify(namespace: Path) -> _NamespaceId | None:
     with suppress(OSError):
         status = namespace.stat()
         return status.st_dev, status.st_ino

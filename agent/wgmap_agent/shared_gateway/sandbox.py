@@ -166,6 +166,8 @@ def _expose_program_path() -> None:
         if not path.exists():
             path.mkdir(parents=True)
             syscalls.bind(Path(f"/proc/self/fd/{descriptor}"), path)
+        # It would outlive this mount namespace, and then lead to all that the mounts had covered.
+        os.close(descriptor)
 
 
 def _make_bare_mounts(user_namespace: int) -> int:

@@ -19,7 +19,8 @@ import select
 import shutil
 import subprocess
 import threading
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -29,7 +30,7 @@ from wgmap.net import conntrack
 from wgmap.wg.process import exists
 from wgmap_agent.host import forwarding
 from wgmap_agent.host.store import TRUST
-from wgmap_agent.shared_gateway import budget, neighbours, syscalls
+from wgmap_agent.shared_gateway import budget, neighbours, remains, syscalls
 from wgmap_agent.shared_gateway.addresses import TENANT_INTERFACE, link_of
 from wgmap_agent.shared_gateway.config import TenantsConfig
 from wgmap_agent.shared_gateway.core import Version
@@ -70,6 +71,7 @@ class Slots:
         self._config = config
         self._launcher = make_launcher(config)
         self._lock = threading.Lock()  # for the making and removal of workers
+        self._keepers = remains.Keepers()
 
     def directory(self, slot: int) -> Path:
         """Return the directory of a slot."""
@@ -176,9 +178,10 @@ class Slots:
             ]
             for worker in emptied:
                 self._launcher.remove(worker)
-            user_namespaces = [self._worker_directory(worker) / USERNS for worker in emptied]
-            kill_members([*map(self._netns, slots), *user_namespaces])
+            self._kill_programs(workers, emptied)
             for slot in slots:
+                if workers[slot] and workers[slot] not in emptied:
+                    self._mark_namespace(slot)
                 self._delete_files(slot)
             for worker in emptied:
                 _delete_directory(self._worker_directory(worker), USERNS, RESOLVERS)
@@ -187,6 +190,44 @@ class Slots:
                 _delete_directory(self._config.directory / WORKERS)
             for slot in slots:
                 self.directory(slot).unlink(missing_ok=True)
+
+    def kill_keepers(self, now: float) -> list[Worker]:
+        """Kill all processes of the workers that keep a removed slot's namespace; return those.
+
+        Call it each second while the neighbour tables are crowded. The workers start again.
+        """
+        slots = self._keepers.take(now, remains.find())
+        shared = (worker for worker in self.workers() if len(worker.slots) > 1)
+        keepers = [worker for worker in shared if not slots.isdisjoint(worker.slots)]
+        for worker in keepers:
+            self._kill_worker(worker)
+        return keepers
+
+    def _kill_programs(
+        self, workers: Mapping[int, Worker | None], emptied: Collection[Worker]
+    ) -> None:
+        """Kill the processes of some slots, given with their workers, and of emptied workers."""
+        users: defaultdict[Path, set[int]] = defaultdict(set)
+        for slot, worker in workers.items():
+            if worker:
+                ids = worker.machine_ids(self._config.first_uid)
+                own = ids[worker.agent_id(slot)], ids[worker.resolver_id(slot)]
+                users[self._user_namespace(worker)].update(ids if worker in emptied else own)
+        networks = list(map(self._netns, workers))
+        try:
+            kill_members(networks, users)
+        except WgmapError:
+            suspects = set(workers.values())
+            suspect = suspects.pop()
+            if suspects or suspect is None:  # The caller repeats a batch slot by slot.
+                raise
+            self._kill_worker(suspect)  # It keeps starting programs for a removed tenant.
+            kill_members(networks, users)
+
+    def _mark_namespace(self, slot: int) -> None:
+        if os.path.ismount(self._netns(slot).resolve()):
+            with self._netns(slot).open("rb") as namespace:
+                remains.mark(namespace.fileno(), slot)
 
     def _delete_files(self, slot: int) -> None:
         name = self._netns(slot)
@@ -207,6 +248,13 @@ class Slots:
 
     def _worker_directory(self, worker: Worker) -> Path:
         return worker_directory(self._config.directory, worker.name)
+
+    def _user_namespace(self, worker: Worker) -> Path:
+        return self._worker_directory(worker) / USERNS
+
+    def _kill_worker(self, worker: Worker) -> None:
+        self._launcher.kill(worker)
+        kill_members((), {self._user_namespace(worker): worker.machine_ids(self._config.first_uid)})
 
     def _check_ids(self, worker: Worker) -> None:
         """Raise ConflictError if a new worker would share a user ID with an installed one."""

@@ -322,11 +322,17 @@ class Supervisor:
         self._wake()
 
     async def _limit_neighbours(self) -> None:
-        """Have all slots inspected if some may exceed their ARP/ND quota by far."""
+        """Have all slots inspected if some may exceed their ARP/ND quota by far.
+
+        A removed slot's namespace cannot be inspected, so a worker that keeps one may be killed.
+        """
         total = await self._in_thread(neighbours.count_all)
         if self._neighbours.is_suspicious(total, len(self._core.occupied)):
             self._core.inspect_all(now())
             self._wake()
+        if neighbours.is_crowded(total):
+            for worker in await self._in_thread(self._slots.kill_keepers, now()):
+                log.warning("killed a worker that kept a removed namespace", worker=worker.name)
         neighbours.enlarge_tables()
 
     # Reports and the status

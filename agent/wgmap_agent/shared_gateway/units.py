@@ -27,9 +27,9 @@ class UnitLauncher:
     def start(self, worker: Worker) -> None:
         """Start a worker's unit, with the limits for its number of slots."""
         path = _drop_ins(worker) / DROP_IN
-        limits = budget.unit_settings(len(worker.slots))
-        text = "[Service]\n" + "".join(f"{name}={value}\n" for name, value in limits.items())
         with named_errors(str(path)):
+            limits = budget.unit_settings(len(worker.slots))
+            text = "[Service]\n" + "".join(f"{name}={value}\n" for name, value in limits.items())
             if not path.exists() or path.read_text() != text:
                 path.parent.mkdir(mode=0o755, exist_ok=True)
                 replace_file(path, text.encode(), mode=0o644, is_durable=False)
@@ -39,12 +39,16 @@ class UnitLauncher:
         """Stop the main process of a worker's unit."""
         systemctl("stop", unit_of(worker))
 
-    def remove(self, worker: Worker) -> None:
-        """Stop a worker's unit, kill the processes that a restart would keep, delete its limits."""
-        self.stop(worker)
+    def kill(self, worker: Worker) -> None:
+        """Kill all processes of a worker's unit."""
         # This fails for a unit without processes, because systemd has forgotten that unit.
         with suppress(WgmapError):
             systemctl("kill", "--signal=KILL", unit_of(worker))
+
+    def remove(self, worker: Worker) -> None:
+        """Stop a worker's unit, kill the processes that a restart would keep, delete its limits."""
+        self.stop(worker)
+        self.kill(worker)
         shutil.rmtree(_drop_ins(worker), ignore_errors=True)
 
     def remove_former(self, slots: Collection[int]) -> None:

@@ -75,8 +75,8 @@ class Workers:
     def serve(self, slot: int, worker: Worker, name: str, revision: str) -> None:
         """Have a slot's tenant run, after ``Slots.create`` and ``Slots.write``.
 
-        ``name`` is the tenant's, for the log. ``revision`` is any text without spaces, such as the
-        digest of its files. If it differs from the last one, its agent and dnsmasq are restarted.
+        ``name`` is the tenant's, for the log. ``revision`` is a short text without spaces, such as
+        the digest of its files. If it differs from the last one, its agent and dnsmasq restart.
         """
         self._client(worker).order(slot, Order(name, revision))
 

@@ -67,6 +67,7 @@ async def bed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[
     bed.slots.installed.return_value = {slot: each.version for slot, each in left.items()}
     bed.slots.worker = lambda slot: left[slot].worker
     bed.slots.has_too_many_neighbours.return_value = False
+    bed.slots.kill_keepers.return_value = []
     for name in ("fit", "change", "repair", "read_counters", "read_quota_notes"):
         getattr(bed.table, name).return_value = {}
     bed.table.keep = never
@@ -123,6 +124,10 @@ async def test_a_new_supervisor_gives_the_role_before_it_orders_any_tenant(bed: 
     names = [name for name, *_ in bed.workers.method_calls]
     assert sorted(names[:2]) == ["adopt", "set_role"]
     bed.slots.write.assert_not_called()
+
+
+async def test_crowded_neighbour_tables_start_the_search_for_kept_namespaces(bed: Bed) -> None:
+    await eventually(lambda: bed.slots.kill_keepers.called)  # The bed's tables are always crowded.
 
 
 async def test_waiting_removals_share_a_batch_and_one_failure_spares_the_others() -> None:

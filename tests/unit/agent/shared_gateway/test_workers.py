@@ -48,6 +48,9 @@ class Bed:
     def stop(self, worker: Worker) -> None:
         self.launched.append(f"stop {worker.name}")
 
+    def kill(self, worker: Worker) -> None:
+        raise AssertionError(worker)
+
     def remove(self, worker: Worker) -> None:
         raise AssertionError(worker)
 
@@ -107,6 +110,7 @@ async def test_hostile_texts_are_few_short_and_printable(bed: Bed) -> None:
     [
         b"",
         b'{"serial": "one"}',
+        msgspec.json.encode(Report(0, {1: TenantReport("x" * 100_000, None)})),
         b'{"x": ' + b"[" * 50_000,
         json.dumps({"serial": 0, "tenants": {}, "padding": "x" * 170_000}).encode(),
     ],
