@@ -235,6 +235,23 @@ def test_a_split_brain_heals_whichever_message_is_lost(
     assert lab.writes == 2
 
 
+@pytest.mark.parametrize("servers", [1, 3])
+@pytest.mark.parametrize("is_split", [False, True])
+@pytest.mark.parametrize("flap_s", [0.01, 0.03, 0.05, 0.07, 0.1])
+def test_a_claim_that_succeeds_after_its_address_has_gone_is_undone_at_once(
+    flap_s: float, is_split: bool, servers: int
+) -> None:
+    """A claim takes 40 to 80 ms here, and seconds when thousands of tenants claim together."""
+    lab = Pair(servers)
+    lab.first.set_group_address(has_address=is_split)
+    lab.second.set_group_address(has_address=True)
+    lab.run(flap_s)
+    lab.move_address(lab.second, lab.first)
+    lab.run(1.5)
+    assert lab.writes
+    lab.assert_settles(lab.first)
+
+
 def test_a_holder_that_missed_all_news_of_a_split_brain_heals_it_at_its_refresh() -> None:
     lab = Pair()
     lab.network.faults.append(Fault(STANDING, destination="a1", count=ALWAYS))

@@ -26,6 +26,7 @@ yes          another, which is alive         after CHECK_S: this is a split brai
 yes          another, which is not heard     each second, until the prefixes are free
 yes          none, or no answer              with backoff, and likewise a new address's claim
 no           another, which is ready         none
+no           this member, which is news      at once, to resign
 no           any other case, or no answer    after CHECK_S
 ===========  ==============================  ==================================================
 
@@ -146,6 +147,7 @@ class Holding:
         except ValueError:
             self._context.counters["datagram_malformed"] += 1
             return
+        former = self._newest(now) or self._last_answer()
         self._answers[source] = _Answer(standing, now)
         newest = self._newest(now)
         assert newest is not None
@@ -157,7 +159,12 @@ class Holding:
         self._report_problems(now, newest)
         if self._is_quiet:
             self._plan_beat(now, newest)
-            if standing.wants_heartbeat:
+            # A claim may succeed after its address has gone. The other member takes that for a
+            # split brain, and would not ask again for CHECK_S.
+            has_gained = newest.is_yours and former is not None and not former.is_yours
+            if has_gained and not self._is_ready:
+                self._beat(now)
+            elif standing.wants_heartbeat:
                 self._send(source, Heartbeat(self._is_ready))
         elif self._is_hosted:  # A server may just have returned to release 0.3.
             self._beat_by(max(now, self._beat_at + HEARTBEAT_S))
