@@ -139,7 +139,7 @@ def test_without_notices_a_right_lasts_until_the_next_renewal() -> None:
     """This control experiment shows that it is the notices that end a right soon."""
     site = QuietSite()
     for server in site.servers:
-        server.service._notifier.outboxes.ask_for_poll = lambda *_: []  # type: ignore[method-assign]
+        server.service._notifier.notices.ask_for_poll = lambda *_: []  # type: ignore[method-assign]
     site.suspend()
     site.run(CUT_OFF_AFTER_LOSS_S)
     assert not site.lacks_phone()
@@ -231,6 +231,16 @@ def test_restarted_servers_report_changes(responders: int, *, is_change_first: b
         assert site.is_quiet()
         site.suspend()
     site.assert_cut_off()
+
+
+def test_a_restarted_server_reports_changes_to_a_member_whose_mappings_have_expired() -> None:
+    """Such a member still passes its devices' packets to each other and to the Internet."""
+    site = QuietSite(servers=1)
+    for member in site.members:
+        site.expire(member)
+    site.servers[0].restart()
+    site.suspend()
+    site.wait_until(site.lacks_phone, CUT_OFF_S)
 
 
 def test_a_snapshot_that_has_a_change_makes_the_members_poll() -> None:

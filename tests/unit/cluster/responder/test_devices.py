@@ -28,6 +28,7 @@ from support.builders.tables import (
 )
 from support.properties.policy import SERVICES, random_peer, random_policy
 from wgmap.identifiers import DEFAULT_TENANT, PeerId, PeerNumber, TenantId
+from wgmap.lisp.messages import NOTIFIES
 from wgmap.protocol import devices, extension
 from wgmap.protocol.devices import (
     ChangeNotice,
@@ -45,6 +46,7 @@ from wgmap.protocol.devices import (
     SiteQuery,
 )
 from wgmap.protocol.grants import Grant, Service, parse_grants
+from wgmap_cluster.responder import outbox
 from wgmap_cluster.responder.actions import Action
 from wgmap_cluster.responder.change_feed import SUBSCRIPTION_S
 from wgmap_cluster.state.peer_spec import GroupSpec, PeerSpec
@@ -548,6 +550,37 @@ def test_a_notice_is_repeated_until_its_gateway_has_missed_a_renewal() -> None:
     network.tick(10)
     assert not notices(network.tick(SUBSCRIPTION_S))
     assert not notices(network.change(device("d10", "phone"))), "the subscription has expired"
+
+
+def ignore_notifications(network: Network, hosts: int) -> None:
+    """Add hosts that look each other up, and acknowledge none of the notifications about that."""
+    names = [f"a{each}" for each in range(100, 100 + hosts)]
+    network.change(*(row for name in names for row in host(name)))
+    for asker, other in permutations(names, 2):
+        network.ask(asker, f"10.66.0.{number(other)}/32", nonce=NOTIFIES | number(asker))
+    assert network.service.counters["notification.sent"] == hosts * (hosts - 1)
+
+
+def test_hosts_that_fill_their_tenants_outboxes_do_not_evict_a_notice(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(outbox, "MAX_PENDING", 32)
+    network = start()
+    subscribe(network, "a1")
+    lost = notices(network.change(SUSPENDED))
+    ignore_notifications(network, hosts=10)
+    assert network.service.counters["notification.queue_full"]
+    assert notices(network.tick(outbox.FIRST_RETRY_S)) == lost
+
+
+def test_a_notice_is_repeated_before_the_overdue_notifications_of_its_tenants_hosts() -> None:
+    network = start()
+    subscribe(network, "a1")
+    ignore_notifications(network, hosts=10)
+    network.now += outbox.FIRST_RETRY_S / 2
+    lost = notices(network.change(SUSPENDED))
+    network.now += 1  # The tenant has had no CPU time.
+    assert notices(network.service.tick(network.now)[:1]) == lost
 
 
 def test_a_member_that_has_left_its_group_gets_no_notice() -> None:
