@@ -100,7 +100,7 @@ def wait_for_new_worker(pair: Pair, tenant: Tenant, old_pid: int) -> None:
 
     def serves() -> bool:
         status = observation.agent_status(path) or {}
-        gateway = status.get("gateway")  # None until a server has named the agent's group
+        gateway = status.get("gateway")  # None until a server has named its group
         return bool(gateway and gateway["is_running"] and status["registered"])
 
     wait_until(serves, "the new agent serves")
