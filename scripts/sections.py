@@ -414,6 +414,22 @@ def _devices() -> str:
     return results.table(("measure", "result"), rows)
 
 
+def _machine_table() -> str:
+    results = _Results("devices", "table/")
+    rows = []
+    for metric in (
+        "add a tenant",
+        "remove a tenant",
+        "check",
+        "read all counters",
+        "repair after a flush",
+    ):
+        few_ms, all_ms = (results.median(size, metric) for size in results.cases)
+        rows.append((metric, f"{few_ms:,.1f} ms", f"{all_ms:,.1f} ms", f"{all_ms / few_ms:.1f}"))
+    sizes = (f"{int(size):,} tenants" for size in results.cases)
+    return results.table(("CPU time to", *sizes, "ratio"), rows)
+
+
 def _tenants() -> str:
     results = _Results("devices", "tenants/")
     targets = {(target.case, target.metric): target.always_met_up_to for target in PAIR_TARGETS}
@@ -438,7 +454,12 @@ def _tenants() -> str:
         row("its share of the kernel's memory", "idle", "memory of the kernel for it", "{:.1f} MB"),
         row("the memory of its wireguard-go", "idle", "memory of its wireguard-go", "{:.1f} MB"),
         row("its idle CPU time", "idle", "processor time of a tenant", "{:.2f} ms/s"),
-        row("the idle CPU time of its wireguard-go", "idle", "processor time of its wireguard-go", "{:.2f} ms/s"),
+        row(
+            "the idle CPU time of its wireguard-go",
+            "idle",
+            "processor time of its wireguard-go",
+            "{:.2f} ms/s",
+        ),
         row("CPU time of its first start", "start", cpu, "{:,.0f} ms"),
         row(
             "an idle tenant's datagrams that reach the responder",
@@ -842,6 +863,7 @@ SECTIONS: dict[str, Callable[[], str]] = {
     "policy-change": _policy_change,
     "devices": _devices,
     "shared-tenants": _tenants,
+    "machine-table": _machine_table,
     "throughput": partial(_throughput, "direct/"),
     "relay": partial(_throughput, "relay/"),
     "headline": _headline,
