@@ -1,7 +1,7 @@
 """Computes for how many idle tenants a machine's memory and its kernel's limits suffice.
 
-The supervisor itself raises the limits on neighbours and on inotify instances, so those are not
-here. The needs are estimates, rounded up from what a tenant takes in a lab.
+The supervisor itself raises the limits on neighbours, so those are not here. The needs are
+estimates, rounded up from what a tenant takes in a lab.
 """
 
 from collections.abc import Iterator
@@ -13,6 +13,7 @@ from wgmap.net import sysctl
 from wgmap.net.errors import NetworkError
 
 MEMORY = "memory"
+_INOTIFY_INSTANCES = "fs.inotify.max_user_instances"
 _MEMINFO = Path("/proc/meminfo")
 _KERNEL_WIREGUARD = Path("/sys/module/wireguard")
 
@@ -40,6 +41,7 @@ _NEEDS_OF_A_WORKER = {
     "user.max_net_namespaces": _Need(machine=0, worker=2, tenant=1),
     "user.max_mnt_namespaces": _Need(machine=0, worker=4, tenant=2),
     "user.max_ipc_namespaces": _Need(machine=0, worker=2, tenant=2),
+    _INOTIFY_INSTANCES: _Need(machine=0, worker=0, tenant=1, wireguard_go=3),
     "fs.inotify.max_user_watches": _Need(machine=0, worker=0, tenant=2, wireguard_go=3),
 }
 
@@ -65,6 +67,17 @@ def find_shortages(tenants: int, workers: int, tenants_per_worker: int) -> Itera
             with suppress(NetworkError, OSError):  # A kernel without a limit has no setting.
                 if (available := _read(name)) < needed:
                     yield Shortage(name, available, needed)
+
+
+def raise_inotify_limit(needed: int) -> None:
+    """Raise the limit on each user's inotify instances, if this process may.
+
+    A container may not. Its workers run with the limit that they find, and ``find_shortages`` says
+    when that is too low for their tenants.
+    """
+    with suppress(NetworkError):
+        if _read(_INOTIFY_INSTANCES) < needed:
+            sysctl.write(*_INOTIFY_INSTANCES.split("."), value=needed)
 
 
 def _read(name: str) -> int:

@@ -30,7 +30,7 @@ from wgmap.net import conntrack
 from wgmap.wg.process import exists
 from wgmap_agent.host import forwarding
 from wgmap_agent.host.store import TRUST
-from wgmap_agent.shared_gateway import budget, neighbours, remains, syscalls
+from wgmap_agent.shared_gateway import budget, capacity, neighbours, remains, syscalls
 from wgmap_agent.shared_gateway.addresses import TENANT_INTERFACE, link_of
 from wgmap_agent.shared_gateway.config import TenantsConfig
 from wgmap_agent.shared_gateway.core import Version
@@ -53,7 +53,6 @@ IP_TIMEOUT_S = 30  # A tenant can fill its namespace with addresses, which ip th
 UNSHARE_TIMEOUT_S = 30  # A worker can send SIGSTOP to any process in its user namespace.
 _VERSION = "version"  # the file that marks a slot as complete
 _PUBLIC_FILES = RESOLVER_CONFIG, RESOLV_CONF  # All others are for the agent's user alone.
-_INOTIFY_LIMIT = Path("/proc/sys/fs/inotify/max_user_instances")
 
 
 def make_launcher(config: TenantsConfig) -> Launcher:
@@ -279,9 +278,7 @@ class Slots:
             syscalls.mount_tmpfs(directory / RESOLVERS, options)
         if not os.path.ismount(directory / USERNS):
             _make_user_namespace(directory / USERNS, ids)
-        needed = budget.INOTIFY_INSTANCES_PER_USER * len(ids)
-        if int(_INOTIFY_LIMIT.read_text()) < needed:
-            _INOTIFY_LIMIT.write_text(str(needed))
+        capacity.raise_inotify_limit(budget.INOTIFY_INSTANCES_PER_USER * len(ids))
 
 
 def _make_user_namespace(path: Path, ids: range) -> None:

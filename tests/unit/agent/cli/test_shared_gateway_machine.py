@@ -1,5 +1,6 @@
 """``enable-shared-gateway`` and ``doctor`` on a machine of a shared gateway, without servers."""
 
+import errno
 import io
 import json
 from ipaddress import ip_network
@@ -11,6 +12,7 @@ import pytest
 
 from wgmap.cli.checks import Finding
 from wgmap.config import read
+from wgmap.net.errors import NetworkError
 from wgmap.net.link_routes import LinkRoute
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.cli import doctor, main, tenants
@@ -155,6 +157,19 @@ def test_doctor_says_what_a_full_pair_needs_and_warns_before_a_limit_is_reached(
     assert "user.max_net_namespaces = 102 (it is 50)" in finding(100).detail
     limits = {}
     assert "suffice for 5000" in finding(5000).detail
+
+
+def test_an_inotify_limit_that_cannot_be_raised_is_a_shortage_and_no_error(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """In a container, /proc/sys is read-only."""
+    name = "fs.inotify.max_user_instances"
+    refuse = Mock(side_effect=NetworkError(name, errno.EROFS))
+    monkeypatch.setattr(capacity, "_read", lambda each: 64 if each == name else 1 << 30)
+    monkeypatch.setattr("wgmap.net.sysctl.write", refuse)
+    capacity.raise_inotify_limit(1608)
+    refuse.assert_called_once_with("fs", "inotify", "max_user_instances", value=1608)
+    assert [each.name for each in capacity.find_shortages(100, 1, 100)] == [name]
 
 
 def test_tenants_shows_5000_failing_tenants_with_their_workers(
