@@ -10,13 +10,18 @@ import pytest
 
 from packaged.site import Host, Machine, Site
 from packaged.traffic import PORT, connected
-from support.connections import Outcome, attempt
+from support.connections import Outcome, attempt, source_seen, wait_until_seen
 from support.waiting import TIMEOUT_S, wait_until
 from wgmap.wg.keys import PrivateKey
+from wgmap_agent import paths
 from wgmap_agent.cli import config_file
+from wgmap_chaos.lab import observation
 
 pytestmark = pytest.mark.netns
 GROUP_ADDRESS = "192.0.2.100"
+POOL = "10.66.128.0/18"
+PHONE = "10.66.128.2"
+WEB = "203.0.113.7"
 RESOLVER = "10.66.128.1"
 LIBERAL = "net.netfilter.nf_conntrack_tcp_be_liberal"
 POLICY = f"""
@@ -122,3 +127,30 @@ def test_a_connection_survives_a_failover_and_the_failback(gateway: Gateway) -> 
             gateway.move_to(holder)
             assert connection.carries_a_megabyte()
             assert gateway.attempt(PORT + 1) is Outcome.PROHIBITED
+
+
+def test_the_internet_reaches_a_routed_device_also_after_a_failover(gateway: Gateway) -> None:
+    site = gateway.site
+    site.wgmap("policy remove --yes")
+    site.wgmap("group set access --exit")
+    internet = Machine("internet", "192.0.2.15")
+    internet.plug_in()
+    internet.run(f"ip address add {WEB} dev lo")
+    internet.run(f"ip route add {PHONE} via {GROUP_ADDRESS}")
+    peer = gateway.phone.run("wg show phone peers").strip()
+    gateway.phone.run(f"wg set phone peer {peer} allowed-ips 10.66.0.0/16,fd66::/64,{WEB}")
+    gateway.phone.run(f"ip route add {WEB} dev phone")
+    assert not source_seen(internet.name, gateway.phone.name, PHONE, WEB)
+
+    standby_config = gateway.standby.directory / "agent.toml"
+    for member, config in ((site.web1, paths.CONFIG), (gateway.standby, standby_config)):
+        member.run(f"ip route replace default via {internet.address}")
+        config_file.set_flags(config, offer_exit=True)
+        config_file.set_option(config, "routed_networks", [POOL], section="gateway")
+        pid = observation.agent_pid(member.name, config)
+        member.run(f"kill -HUP {pid}")
+    for holder in (gateway.standby, site.web1):
+        gateway.move_to(holder)
+        internet.run(f"ip neighbour flush to {GROUP_ADDRESS}")
+        wait_until_seen(internet.name, gateway.phone.name, PHONE, WEB, WEB)
+        wait_until_seen(gateway.phone.name, internet.name, WEB, PHONE)

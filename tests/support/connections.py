@@ -1,6 +1,6 @@
 """Try connections between network namespaces, and tell what became of them.
 
-Every outcome rests on something that arrived: the connection itself, or an ICMP error.
+Every ``Outcome`` rests on something that arrived: the connection itself, or an ICMP error.
 """
 
 import errno
@@ -15,6 +15,8 @@ from wgmap_chaos.lab.namespace import Namespace, socket_in
 
 KINDS = {"tcp": socket.SOCK_STREAM, "udp": socket.SOCK_DGRAM}
 RESEND_S = 0.3
+SILENCE_S = 2.0  # after which a connection that is dropped without an error counts as closed
+SEEN_PORT = 7777
 _PROHIBITED_ERRORS = (errno.EHOSTUNREACH, errno.EACCES)  # for ICMP and for ICMPv6
 
 
@@ -83,6 +85,41 @@ def attempt(  # the two ends of a connection
             return Outcome.PROHIBITED if error in _PROHIBITED_ERRORS else None
 
         return wait_until(outcome, f"an answer from {service} at {address}")
+
+
+def source_seen(
+    source: str, destination: str, address: str, source_address: str = "", port: int = SEEN_PORT
+) -> str | None:
+    """Open a TCP connection, and return the client's address as the server sees it.
+
+    Returns None if the connection is refused, or is not made within SILENCE_S.
+    """
+    with (
+        open_socket(destination, address, "tcp") as server,
+        open_socket(source, address, "tcp") as client,
+    ):
+        server.bind((address, port))
+        server.listen()
+        server.settimeout(SILENCE_S)
+        client.bind((source_address, 0))
+        client.settimeout(SILENCE_S)
+        with suppress(OSError):
+            client.connect((address, port))
+            connection, (seen, *_) = server.accept()
+            connection.close()
+            return str(seen)
+    return None
+
+
+def wait_until_seen(
+    source: str, destination: str, address: str, expected: str, source_address: str = ""
+) -> None:
+    """Wait until a TCP connection arrives, and assert that it has the ``expected`` source."""
+    seen = wait_until(
+        lambda: source_seen(source, destination, address, source_address),
+        f"{source} reaches {address}",
+    )
+    assert seen == expected
 
 
 def drain(sock: socket.socket) -> list[bytes]:

@@ -39,7 +39,7 @@ from ipaddress import ip_network
 from wgmap.addresses import IPAddress, IPNetwork, host_prefix
 from wgmap.internet import subtract
 from wgmap_agent.config import AgentConfig
-from wgmap_agent.core.prefixes import is_covered, is_inside
+from wgmap_agent.core.prefixes import common_parts, is_covered
 from wgmap_agent.core.problems import Note
 from wgmap_agent.core.types import PeerStatus
 
@@ -128,6 +128,4 @@ def peers_inside(peers: Iterable[PeerStatus], lans: Collection[IPNetwork]) -> It
 
 def shared(network: IPNetwork, overlay: Collection[IPNetwork]) -> list[IPNetwork]:
     """Return the parts of a network that lie in the overlay."""
-    if is_covered(network, overlay):
-        return [network]
-    return [prefix for prefix in overlay if is_inside(prefix, network)]
+    return common_parts([network], overlay)

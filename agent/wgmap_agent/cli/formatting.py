@@ -132,6 +132,8 @@ def describe_gateway(gateway: Json) -> str:
     description = f"standby {place}; known devices: {gateway['known']}"
     if gateway["is_active"]:
         description = f"active {place}; connected devices: {gateway['connected']}"
+    if routed := gateway.get("routed_networks"):
+        description += f"; routed without NAT: {', '.join(routed)}"
     if error := gateway.get("buffer_error"):
         description += (
             f"; the socket buffers of wireguard-go cannot be enlarged ({error}), so a flood may"

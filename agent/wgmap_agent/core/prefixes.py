@@ -6,7 +6,7 @@ so they are plain loops, which take half the time of ``any`` with a generator.
 # ruff: noqa: SIM110
 
 from bisect import bisect_left, insort
-from collections.abc import Iterable, Iterator, MutableMapping
+from collections.abc import Collection, Iterable, Iterator, MutableMapping
 from typing import TypeVar
 
 from wgmap.addresses import IPAddress, IPNetwork
@@ -45,6 +45,17 @@ def overlaps(prefix: IPNetwork, others: Iterable[IPNetwork]) -> bool:
         if first_address in other or other.network_address in prefix:
             return True
     return False
+
+
+def common_parts(prefixes: Iterable[IPNetwork], others: Collection[IPNetwork]) -> list[IPNetwork]:
+    """Return the prefixes of the addresses that lie both in ``prefixes`` and in ``others``."""
+    parts = []
+    for prefix in prefixes:
+        if is_covered(prefix, others):
+            parts.append(prefix)
+        else:
+            parts += (other for other in others if is_inside(other, prefix))
+    return list(dict.fromkeys(parts))
 
 
 def first_addresses(prefixes: Iterable[IPNetwork]) -> dict[int, IPAddress]:

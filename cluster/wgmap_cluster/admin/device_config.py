@@ -10,10 +10,14 @@ from wgmap_cluster.state.state import State
 
 
 def render(
-    device: Peer, state: State, endpoint: HostPort | None = None, dns: DnsChoice = None
+    device: Peer,
+    state: State,
+    endpoint: HostPort | None = None,
+    dns: DnsChoice = None,
+    mtu: int = device_file.MTU,
 ) -> str:
     """Return the text of a device's WireGuard config, for clients that trust this server."""
-    return DeviceFile.model_validate(values(device, state, endpoint)).render(dns)
+    return DeviceFile.model_validate(values(device, state, endpoint)).render(dns, mtu)
 
 
 def values(device: Peer, state: State, endpoint: HostPort | None = None) -> FileView:

@@ -33,7 +33,7 @@ from wgmap_cluster.cli.trust.registrar import Shown
 if TYPE_CHECKING:
     from wgmap_cluster.admin.api.devices import DeviceView
     from wgmap_cluster.admin.api.peers import SetView
-    from wgmap_cluster.peer_config.device_file import DnsChoice
+    from wgmap_cluster.cli.peer_files import FileOptions
 
 LIST_COLUMNS = {
     "name": "name",
@@ -55,7 +55,7 @@ endpoint_option = click.option(
     metavar="HOST[:PORT]",
     help="Endpoint in the file, such as a DNS name. Default: the group's address and port.",
 )
-dns_options = combine(
+line_options = combine(
     click.option(
         "--dns",
         multiple=True,
@@ -67,6 +67,12 @@ dns_options = combine(
         "--no-dns",
         is_flag=True,
         help="Leave the line DNS out of the file, so that the device keeps its own resolver.",
+    ),
+    click.option(
+        "--mtu",
+        type=int,
+        metavar="BYTES",
+        help="MTU in the file. Default: 1280. For more, raise gateway.mtu on the gateway too.",
     ),
 )
 file_options = combine(
@@ -80,7 +86,7 @@ file_options = combine(
         help="Also write the QR code to a .png or .svg file, which only its owner can read.",
     ),
     endpoint_option,
-    dns_options,
+    line_options,
 )
 
 
@@ -131,7 +137,7 @@ def add_device(client: Client, key: str | None, qr: Path | None, **options: Any)
     On a terminal, the QR code follows on standard error. Both hold the private key, which is shown
     only this once.
     """
-    dns = _pop_dns_choice(options)
+    lines = _pop_line_options(options)
     rekey = _rekey_command(options["name"], options["tenant"])
     registrar = registrar_for(client, options.pop("tenant"))
 
@@ -142,7 +148,7 @@ def add_device(client: Client, key: str | None, qr: Path | None, **options: Any)
             if str(error).startswith("the name is taken"):
                 error.args = (f"{error}; if that is this device and its file is lost: {rekey}",)
             raise
-        return _with_own_file(view, dns)
+        return _with_own_file(view, lines)
 
     _issue_file(client, enrol, key, qr, rekey)
 
@@ -187,7 +193,7 @@ def list_devices(client: Client, limit: int | None, **filters: Any) -> Report:
 @device.command("show")
 @name_argument
 @endpoint_option
-@dns_options
+@line_options
 @tenant_option
 @with_client
 def show_device(client: Client, name: str, **query: Any) -> Report:
@@ -198,26 +204,28 @@ def show_device(client: Client, name: str, **query: Any) -> Report:
 
 
 def _fetch_device(client: Client, name: str, query: dict[str, Any]) -> "DeviceView":
-    dns = _pop_dns_choice(query)
+    lines = _pop_line_options(query)
     registrar = registrar_for(client, query["tenant"])
-    return _with_own_file(registrar.show_device(name, query["endpoint"]), dns)
+    return _with_own_file(registrar.show_device(name, query["endpoint"]), lines)
 
 
-def _pop_dns_choice(options: dict[str, Any]) -> "DnsChoice":
-    """Remove --dns and --no-dns from a command's options, and parse them. Raises ConfigError."""
-    from wgmap_cluster.cli.peer_files import dns_choice  # noqa: PLC0415  # slow to import
+def _pop_line_options(options: dict[str, Any]) -> "FileOptions":
+    """Remove ``line_options`` from a command's options, and parse them. Raises ConfigError."""
+    from wgmap_cluster.cli.peer_files import parse_file_options  # noqa: PLC0415  # slow to import
 
-    return dns_choice(options.pop("dns"), no_dns=options.pop("no_dns"))
+    values = {"dns": options.pop("dns"), "no_dns": options.pop("no_dns")}
+    return parse_file_options(values | given({"mtu": options.pop("mtu")}))
 
 
-def _with_own_file(view: "DeviceView", dns: "DnsChoice") -> "DeviceView":
+def _with_own_file(view: "DeviceView", lines: "FileOptions") -> "DeviceView":
     """Render a device's WireGuard configuration locally, replacing the server's untrusted text."""
     from wgmap_cluster.cli.peer_files import device_file  # noqa: PLC0415  # slow to import
 
     file = device_file(view)
+    dns = lines.dns_choice
     return {
         **view,
-        "config": file.render(dns),
+        "config": file.render(dns, lines.mtu),
         "dns": list(map(str, file.dns_servers(dns))),
         "warnings": [*view["warnings"], *file.dns_warnings(dns)],
     }

@@ -13,7 +13,14 @@ from pydantic import StringConstraints
 from wgmap.config import Section, check, parse, to_toml
 from wgmap.errors import ConfigError, WgmapError
 from wgmap.identifiers import TenantId
-from wgmap_cluster.peer_config.device_file import DeviceFile, DnsChoice, DnsServers, choose_dns
+from wgmap_cluster.peer_config.device_file import (
+    MTU,
+    DeviceFile,
+    DnsChoice,
+    DnsServers,
+    Mtu,
+    choose_dns,
+)
 
 # A name, key, address, prefix or endpoint. The agent parses it when it reads its file.
 _Word: TypeAlias = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9_.:/+=\[\]-]+$")]
@@ -56,13 +63,24 @@ class _AgentFile(Section):
     server: list[_Server] | None = None
 
 
-class _DnsOption(Section):
+class FileOptions(Section):
+    """The options --dns, --no-dns and --mtu, which only change how a device's file is printed."""
+
     dns: DnsServers
+    no_dns: bool
+    mtu: Mtu = MTU
+
+    @property
+    def dns_choice(self) -> DnsChoice:
+        """The choice of DNS servers. Raises ConfigError if the options contradict each other."""
+        return choose_dns(self.dns, no_dns=self.no_dns)
 
 
-def dns_choice(servers: tuple[str, ...], *, no_dns: bool) -> DnsChoice:
-    """Parse the options --dns and --no-dns. Raises ConfigError."""
-    return choose_dns(check({"dns": servers}, _DnsOption, "the body").dns, no_dns=no_dns)
+def parse_file_options(options: dict[str, Any]) -> FileOptions:
+    """Parse the given options of a device's file. Raises ConfigError."""
+    parsed = check(options, FileOptions, "the body")
+    choose_dns(parsed.dns, no_dns=parsed.no_dns)
+    return parsed
 
 
 def device_file(view: Mapping[str, Any]) -> DeviceFile:

@@ -3,8 +3,8 @@
 wg-quick runs the line PostUp as root, so a client never prints a server's text. It parses the
 server's values and renders the file itself. ``admin/web/devices.js`` does the same in a browser.
 
-The operator's choice of DNS servers is an argument of the rendering, and none of those values. So
-``wgmap`` never sends it, and a server can neither change it nor be too old for it.
+The operator's choices of DNS servers and MTU are arguments of the rendering, and none of those
+values. So ``wgmap`` never sends them, and a server can neither change them nor be too old for them.
 """
 
 from collections.abc import Iterable
@@ -18,6 +18,7 @@ from wgmap.addresses import HostPort, IPAddress
 from wgmap.config import AddressField, DomainField, HostPortField, KeyField, NetworkField, Section
 from wgmap.errors import ConfigError
 from wgmap.identifiers import PackedPrefix
+from wgmap.protocol.devices import MAX_DEVICE_MTU
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.state.prefixes import Prefixes, covers, is_covered, is_host, nth_host, text
 
@@ -25,11 +26,14 @@ DEFAULT_DOMAIN = "wgmap"
 EVERYTHING = "0.0.0.0/0", "::/0"
 KEEPALIVE_S = 25  # keeps a NAT mapping open, so that hosts can reach the device
 MAX_DNS_SERVERS = 4  # two resolvers, each with both IP versions
-MTU = 1280  # IPv6's minimum, because there is no path MTU discovery for devices
+MTU = 1280  # the default: IPv6's minimum, because there is no path MTU discovery for devices
 
 DnsServers: TypeAlias = Annotated[
     tuple[AddressField, ...],
     Field(max_length=MAX_DNS_SERVERS, description="DNS servers in place of the gateway."),
+]
+Mtu: TypeAlias = Annotated[
+    int, Field(ge=MTU, le=MAX_DEVICE_MTU, description="The line MTU, as in gateway.mtu.")
 ]
 # The addresses for the line DNS. An empty tuple leaves the line out, and None is the default.
 DnsChoice: TypeAlias = tuple[IPAddress, ...] | None
@@ -87,7 +91,7 @@ class DeviceFile(Section, extra="ignore"):
             if not server.is_global and not any(server in network for network in known)
         ]
 
-    def render(self, choice: DnsChoice = None) -> str:
+    def render(self, choice: DnsChoice = None, mtu: int = MTU) -> str:
         """Return the file without the private key, which belongs after the first line."""
         servers = self.dns_servers(choice)
         dns = [f"DNS = {_list(servers)}, {self.domain}"] if servers else []
@@ -95,7 +99,7 @@ class DeviceFile(Section, extra="ignore"):
             "[Interface]",
             f"Address = {_list(self.addresses)}",
             *dns,
-            f"MTU = {MTU}",
+            f"MTU = {mtu}",
             "",
             "[Peer]",
             f"PublicKey = {self.gateway_key}",

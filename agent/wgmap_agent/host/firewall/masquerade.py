@@ -25,18 +25,23 @@ EXIT_PORTS = range(32768, 49152)
 
 
 def chains(
-    data: str, identity: Identity, networks: Collection[IPNetwork], downlinks: Collection[str]
+    data: str,
+    identity: Identity,
+    networks: Collection[IPNetwork],
+    downlinks: Collection[str],
+    routed: Collection[IPNetwork] = (),
 ) -> str:
     """Return the source NAT chains, if the host needs any.
 
     Packets to ``networks`` get the router's own address there. Packets from the interfaces
     ``downlinks`` get its overlay address, but only on their way to the Internet through an exit.
+    An exit leaves the sources in ``routed`` as they are.
     """
     if not (networks or downlinks or identity.is_exit):
         return ""
     from_downlinks = f'iifname {interfaces(*downlinks)} oifname "{data}" goto to_exit'
     return (
-        (_exit_chains(data, identity) if identity.is_exit else "")
+        (_exit_chains(data, identity, routed) if identity.is_exit else "")
         + (_client_chain(identity) if downlinks else "")
         + chain(
             "from_overlay",
@@ -66,20 +71,24 @@ def _client_chain(identity: Identity) -> str:
     """Return the chain that masquerades a LAN to the exit. ``border`` has checked the source."""
     return chain(
         "to_exit",
-        # A routed network keeps its addresses, and so its own rights.
+        # A LAN in the overlay keeps its addresses, and so its own rights.
         *address_rules("saddr", identity.overlay, "accept"),
         *address_rules("daddr", identity.internet, "masquerade"),
     )
 
 
-def _exit_chains(data: str, identity: Identity) -> str:
+def _exit_chains(data: str, identity: Identity, routed: Collection[IPNetwork]) -> str:
     """Return the chains that masquerade towards the Internet, and admit only its replies."""
     ports = f"{EXIT_PORTS[0]}-{EXIT_PORTS[-1]}"
     with_ports = f"meta l4proto {{ tcp, udp }} masquerade to :{ports} fully-random"
     return (
         drops.chains(drops.NO_REPLY, drops.NO_NAT)
         + chain("as_exit", with_ports, "masquerade")
-        + chain("to_internet", *address_rules("daddr", identity.internet, "goto as_exit"))
+        + chain(
+            "to_internet",
+            *address_rules("saddr", routed, "accept"),
+            *address_rules("daddr", identity.internet, "goto as_exit"),
+        )
         + chain("replies", "ct direction reply accept", drops.NO_REPLY.verdict)
         + chain(
             "untranslated",
@@ -95,6 +104,7 @@ def _exit_chains(data: str, identity: Identity) -> str:
             "forward",
             FIRST_PRIORITY,
             f'oifname "{data}" goto inbound',
+            *address_rules("saddr", routed, "accept"),
             *address_rules("saddr", identity.overlay, "goto outbound"),
             comment="Exit: forward only what NAT can translate, and only replies back",
         )
