@@ -969,6 +969,18 @@ def test_a_tenant_adds_its_first_devices_on_a_shared_gateway(
             window.open("about:blank")
 
 
+def test_a_tenants_page_shows_the_routes_of_its_hand_off(window: Browser, tmp_path: Path) -> None:
+    client = Client(tmp_path / "admin.sock")
+    key = str(PrivateKey.generate().public)
+    with opened(window, tmp_path, 0) as server:
+        server.do("tenants")
+        client.change("POST", "/v1/gateways", {"name": "edge", "address": "192.0.2.9", "key": key})
+        client.change("POST", "/v1/placements", {"tenant": "acme", "key": key})
+        client.change("PATCH", "/v1/groups/edge?tenant=acme", {"routes": ["10.66.64.0/20"]})
+        window.go("fleet", tenant="acme")
+        window.says("#handoff", "10.66.64.0/20")
+
+
 @pytest.mark.guarantee
 def test_a_shared_gateways_peers_are_in_no_list_event_or_count(
     window: Browser, tmp_path: Path

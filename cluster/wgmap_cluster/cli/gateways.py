@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from wgmap.cli.api_client import Client, path_segment
-from wgmap.errors import ConfigError
+from wgmap.errors import ConfigError, NotFoundError
 from wgmap_cluster.cli.command import (
     Report,
     confirm,
@@ -18,7 +18,7 @@ from wgmap_cluster.cli.paging import fetch_rows, more_notice, page_options, row_
 from wgmap_cluster.cli.tables import Row, format_fields, format_table
 
 if TYPE_CHECKING:
-    from wgmap_cluster.admin.api.gateways import GatewayDetailView, GatewayView
+    from wgmap_cluster.admin.api.gateways import GatewayDetailView, GatewayView, PlacementView
 
 COMMON = {"name": "name", "address": "address", "tenants": "tenants", "not served": "not_served"}
 COLUMNS = {**COMMON, "seats": "seats"}
@@ -31,6 +31,12 @@ SEAT_COLUMNS = {
     "seen": "last_seen",
 }
 SLOT_COLUMNS = {name: name for name in ("tenant", "slot", "port", "exit", "state", "problem")}
+HANDOFF_COLUMNS = {
+    "hand-off of": "tenant",
+    "routes": "routes",
+    "not approved": "unapproved",
+    "not offered": "unoffered",
+}
 
 name_argument = click.argument("name", help="Name of the gateway.")
 limit_option = click.option(
@@ -94,7 +100,29 @@ def show_gateway(
     paragraphs = [format_fields(_row(view), FIELDS), format_table(view["seats"], SEAT_COLUMNS)]
     if slots:
         paragraphs.append(format_table(slots, SLOT_COLUMNS))
+    # A server of release 0.3 knows no hand-offs.
+    if handoffs := [{**row, **handoff} for row in slots if (handoff := row.get("handoff"))]:
+        paragraphs.append(format_table(handoffs, HANDOFF_COLUMNS))
     return Report({**view, "slots": slots}, "\n\n".join(paragraphs), notice=notice)
+
+
+@gateway.command("place")
+@name_argument
+@click.option("--tenant", required=True, metavar="TENANT", help="Name of the tenant.")
+@with_client
+def place_tenant(client: Client, name: str, tenant: str) -> Report:
+    """Put a tenant on a gateway before its first device, as for a hand-off.
+
+    A signed tenant is placed with `wgmap trust init --gateway-key`.
+    """
+    listed: list[GatewayView] = client.get("/v1/gateways", {"search": name})
+    keys = [view["key"] for view in listed if view["name"] == name]
+    if not keys:
+        raise NotFoundError(f"no gateway {name}; see wgmap gateway list")
+    view: PlacementView = client.change(
+        "POST", "/v1/placements", {"key": keys[0], "tenant": tenant}
+    )
+    return Report(view, f"tenant {tenant} is on gateway {view['gateway']}")
 
 
 @gateway.command("set")

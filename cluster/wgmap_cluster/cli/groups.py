@@ -81,6 +81,14 @@ settings = combine(
         " the pool for devices. Repeatable.",
     ),
     click.option(
+        "--route",
+        "routes",
+        multiple=True,
+        metavar="PREFIX",
+        help="Network behind the members, or behind a hand-off, that is no pool however wide."
+        " Repeatable. After its first use, no server can return to release 0.3.",
+    ),
+    click.option(
         "--gateway-key",
         metavar="KEY",
         help="Public WireGuard key at which devices connect. The members have its private key.",
@@ -126,6 +134,7 @@ def add_group(client: Client, tenant: str | None, **options: Any) -> Report:
 @click.option("--name", metavar="NEW", help="Rename the group.")
 @settings
 @click.option("--no-address", is_flag=True, help="Remove the floating address.")
+@click.option("--no-routes", is_flag=True, help="Remove all routes.")
 @click.option("--no-gateway-key", is_flag=True, help="Remove the gateway key.")
 @tag_change_options
 @tenant_option
@@ -141,6 +150,7 @@ def set_group(
     """
     no_address = options.pop("no_address")
     no_gateway_key = options.pop("no_gateway_key")
+    no_routes = options.pop("no_routes")
     no_tags = options.pop("no_tags")
     yes = options.pop("yes")
     changes = given(options)
@@ -148,6 +158,8 @@ def set_group(
         clear_value(changes, "address", "--no-address")
     if no_gateway_key:
         clear_value(changes, "gateway_key", "--no-gateway-key")
+    if no_routes:
+        clear_list(changes, "routes", "--no-routes")
     if no_tags:
         clear_list(changes, "tags", "--no-tags")
     require_change(changes)
@@ -210,6 +222,5 @@ def _row(view: "GroupView") -> Row:
 
 
 def _format_group(view: "GroupView") -> str:
-    return format_fields(
-        _row(view), DETAIL_FIELDS | (GATEWAY_FIELDS if view["gateway_key"] else {})
-    )
+    fields = DETAIL_FIELDS | (GATEWAY_FIELDS if view["gateway_key"] else {})
+    return format_fields(_row(view), fields | ({"routes": "routes"} if view.get("routes") else {}))

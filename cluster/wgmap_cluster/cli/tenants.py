@@ -41,6 +41,11 @@ COLUMNS = {
 SIGNED_FIELDS = {"signed": "signed", "unsigned peers": "unsigned_peers"}
 SIGNED_SETTINGS = {"overlay", "pool", "domain"}
 SIGN_AGAIN = "the tenant is signed: now run wgmap trust init, and then wgmap trust renew"
+HANDOFF_FIELDS = {
+    "hand-off": "routes",
+    "hand-off, not approved": "unapproved",
+    "hand-off, not offered": "unoffered",
+}
 FIELDS = {
     **COLUMNS,
     "domain": "domain",
@@ -158,7 +163,11 @@ def show_tenant(client: Client, tenant: str) -> Report:
     """Show the settings and the usage of a tenant."""
     view: TenantView = client.get(_path(tenant))
     fields = FIELDS | (SIGNED_FIELDS if view["signed"] else {})
-    return Report(view, format_fields(_row(view), fields))
+    row = _row(view)
+    if handoff := view.get("handoff"):  # A server of release 0.3 knows none.
+        row = {**row, **handoff}
+        fields |= {label: key for label, key in HANDOFF_FIELDS.items() if row[key]}
+    return Report(view, format_fields(row, fields))
 
 
 @tenants.command("set")

@@ -3,14 +3,15 @@
 Release 0.3 has lower limits, and is not made for more. So the command that first exceeds one of
 them also sets ``Cluster.is_extended``, a field of format version 2. That command is refused while
 a server reads only version 1. Afterwards every snapshot and backup has version 2, so such a server
-cannot join, and stops with an error if it returns. The field is never reset.
+cannot join, and stops with an error if it returns. The field is never reset. The first group
+with routes, which 0.3 would take for pools, sets it too.
 """
 
 from msgspec.structs import replace
 
 from wgmap.protocol.shared_gateways import LOW_SLOTS
-from wgmap_cluster.state.commands import Reason, RefusedError, version_of
-from wgmap_cluster.state.rows import Cluster, Gateway
+from wgmap_cluster.state.commands import Applied, Reason, RefusedError, version_of
+from wgmap_cluster.state.rows import Cluster, Gateway, Peer
 from wgmap_cluster.state.state import State
 
 MAX_TENANTS = 200_000  # without the default tenant
@@ -22,7 +23,7 @@ VERSION_1_TENANTS = 4096
 VERSION_1_TOKENS = 16_384
 UPGRADE_ADVICE = (
     f"for more than {VERSION_1_TENANTS:,} tenants or {VERSION_1_TOKENS:,} tokens,"
-    f" or more than {LOW_SLOTS:,} tenants on a shared gateway,"
+    f" more than {LOW_SLOTS:,} tenants on a shared gateway, or a group's routes,"
     " every server must be running, with release 0.4 or later"
 )
 
@@ -61,6 +62,16 @@ def admit(state: State, cluster: Cluster, *, tenants: int = 0, tokens: int = 0) 
 def admit_gateway(cluster: Cluster, gateway: Gateway) -> Cluster:
     """Return the cluster's row for a command that sets a shared gateway's maximum of tenants."""
     return replace(cluster, is_extended=True) if gateway.max_tenants > LOW_SLOTS else cluster
+
+
+def admit_routes(state: State, applied: Applied) -> Applied:
+    """Return a command's rows, which extend the cluster if they give a group its first routes."""
+    if state.cluster.is_extended:
+        return applied
+    if not any(isinstance(row, Peer) and row.spec.group_routes for row in applied.rows):
+        return applied
+    clusters = [state.cluster, *(row for row in applied.rows if isinstance(row, Cluster))]
+    return Applied((*applied.rows, replace(clusters[-1], is_extended=True)), applied.subjects)
 
 
 def _is_on_etcd(state: State) -> bool:

@@ -13,7 +13,6 @@ from msgspec.structs import replace
 from wgmap.identifiers import PeerNumber, TenantId
 from wgmap.protocol.shared_gateways import LINK_NETWORK, SEATS
 from wgmap_cluster.state.commands import Reason, RefusedError
-from wgmap_cluster.state.groups import with_sites
 from wgmap_cluster.state.prefixes import (
     Prefixes,
     around,
@@ -176,8 +175,8 @@ def apply_settings(state: State, old: Tenant, new: Tenant) -> list[Row]:
 def check_rows(state: State, rows: Collection[Row], *, by_tenant: bool) -> None:
     """Raise RefusedError if rows change or replace a shared gateway's peer, or add a member there.
 
-    The cluster's operators may still suspend, tag and describe these peers, and set their prefixes.
-    The tenant may only renew their certificates.
+    The cluster's operators may still suspend, tag and describe these peers, and set their prefixes
+    and routes. The tenant may only renew their certificates.
     """
     fixed_part = _fixed_for_tenant if by_tenant else _fixed_for_operator
     for row in filter_rows(rows, (Peer,)):
@@ -205,8 +204,9 @@ def _fixed_for_tenant(peer: Peer) -> object:
 
 
 def _fixed_for_operator(peer: Peer) -> object:
-    without_sites = with_sites(peer.spec, ())  # A wider pool may absorb the sites.
-    spec = replace(without_sites, prefixes=(), tags=(), description="", certificate=b"")
+    spec = replace(peer.spec, prefixes=(), tags=(), description="", certificate=b"")
+    if spec.as_group:  # A wider pool may absorb the sites.
+        spec = replace(spec, as_group=replace(spec.as_group, sites=(), routes=()))
     return peer.name, peer.tenant, peer.control_key, peer.revoked, spec, bool(peer.spec.certificate)
 
 

@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 
 from wgmap_cluster.state import (
     audit,
+    capacity,
     cluster,
     cluster_keys,
     commands,
@@ -112,6 +113,7 @@ def decide(state: State, command: commands.Command) -> Applied:
         placements.check_rows(state, applied.rows, by_tenant=tenant is not None)
     if origin is not None:  # The other commands come from agents, servers or a backup.
         signed_tenants.check_rows(state, applied.rows, origin)
+        applied = capacity.admit_routes(state, applied)
     if not state.cluster.restoring:  # A backup may have a tenant whose limit was lowered.
         # Sites follow after the checks above, which would refuse this change of a group.
         applied = sites.follow(state, applied, by_tenant=tenant is not None)

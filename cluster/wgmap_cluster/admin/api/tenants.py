@@ -13,6 +13,7 @@ from wgmap.clock import now
 from wgmap.config import Section, explained
 from wgmap.errors import ChangedError, ConfigError, ConflictError
 from wgmap.identifiers import DEFAULT_TENANT, PeerNumber, TenantId
+from wgmap_cluster.admin import handoffs
 from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.confirmations import Confirmations, ConfirmedView
 from wgmap_cluster.admin.api.executor import Execute
@@ -39,6 +40,7 @@ from wgmap_cluster.admin.fleet import (
     natural_order,
     search_text,
 )
+from wgmap_cluster.admin.handoffs import HandoffView
 from wgmap_cluster.admin.rankings import (
     Position,
     TenantEntry,
@@ -170,6 +172,7 @@ class TenantView(TypedDict):
     can_be_placed: bool  # whether a shared gateway awaits its first device
     gateway_exit: bool
     device_pool: list[str]  # the setting; its group has the pool that is in use
+    handoff: HandoffView | None  # its link from that gateway to a router of the operator
     etag: int  # new after every change, suspension and resumption
 
 
@@ -494,5 +497,6 @@ class Tenants:
             "can_be_placed": can_be_placed(state, row),
             "gateway_exit": row.gateway_exit,
             "device_pool": format_prefixes(row.device_pool),
+            "handoff": handoffs.view(state, number),
             "etag": etag(row),
         }

@@ -60,11 +60,19 @@ export function tenantFacts(row) {
     ["free addresses", freeAddresses(row)],
     ["DNS domain", row.domain ?? "wgmap"],
   ];
+  if (row.handoff) pairs.push(["hand-off", handoff(row.handoff)]);
   if (row.signed) pairs.push(["signed", row.unsigned_peers ? `yes, but not ${number(row.unsigned_peers)} of its peers` : "yes"]);
   const notice = outcome("warn", "The cluster's operator has suspended this tenant. Its peers reach nobody, and its tokens can only read.");
   // With the ETag in it, the card is replaced after each change, and so are the buttons that remember `row`.
   const card = make("div", { class: "card stack", "data-etag": row.etag }, facts(pairs), buttons(row));
   return [make("h2", {}, "Tenant"), make("div", { class: "notices" }, row.suspended ? notice : null), card];
+}
+
+// Return the routes of a tenant's link to the operator's router, and name those that do not work.
+function handoff({ routes, unapproved, unoffered }) {
+  const working = routes.filter((route) => !unoffered.includes(route));
+  const faults = [...unapproved.map((route) => `${route} is not approved`), ...unoffered.map((route) => `${route} is not offered`)];
+  return make("div", { id: "handoff" }, working.length ? words(working, "mono") : null, ...faults.map((text) => chip(text, "warn")));
 }
 
 function buttons(row) {

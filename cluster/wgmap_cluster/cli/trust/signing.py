@@ -47,7 +47,7 @@ from wgmap_cluster.cli.trust.registrar import (
 from wgmap_cluster.peer_config import device_file
 from wgmap_cluster.signing import directory
 from wgmap_cluster.signing.ledger import LedgerEntry, Settings
-from wgmap_cluster.signing.signer import UNTIL_RENEWED, Change, Signed, Signer, pools
+from wgmap_cluster.signing.signer import UNTIL_RENEWED, Change, Signed, Signer, group_routes, pools
 from wgmap_cluster.state.peer_spec import NAME_PATTERN
 from wgmap_cluster.state.prefixes import is_host, text
 
@@ -225,9 +225,9 @@ class SigningRegistrar(Registrar):
 
     def deliver(self, signed: Signed, name: str) -> None:
         """Upload a peer's new certificate to the servers, with the settings that it certifies."""
-        is_group = signed.entry.certificate.kind is CertificateKind.GROUP
-        send = super().set_group if is_group else super().set_peer
-        fields = self._values(signed.entry) | _key_field(signed.entry.certificate)
+        kind = signed.entry.certificate.kind
+        send = super().set_group if kind is CertificateKind.GROUP else super().set_peer
+        fields = self._values(signed.entry, kind) | _key_field(signed.entry.certificate)
         send(name, fields | {"certificate": encode(signed.data)})
         self.signer.delivered(signed)
 
@@ -267,7 +267,7 @@ class SigningRegistrar(Registrar):
 
     def _add(self, kind: CertificateKind, send: Callable[[Fields], Any], fields: Fields) -> Any:
         name = fields["name"]
-        change = _typed(fields)
+        change = _typed(fields, kind)
         with self.locked():
             view = self._look_up(name)
             with self.signer.ledger.transaction():
@@ -276,12 +276,12 @@ class SigningRegistrar(Registrar):
                 if view and not (view["revoked"] or is_repetition):
                     raise ConflictError(f"the name is taken: {name}")
                 _refuse_takeover(signed)
-            return self._send(signed, send, _without_routes(fields) | self._values(signed.entry))
+            return self._send(signed, send, self._request(fields, signed.entry, kind))
 
     def _set(
         self, name: str, kind: CertificateKind | None, send: Callable[[Fields], Any], fields: Fields
     ) -> Any:
-        change = _typed(fields)
+        change = _typed(fields, kind)
         with self.locked():
             view = self._look_up(name)
             entry = self.signer.ledger.find(name)
@@ -295,7 +295,7 @@ class SigningRegistrar(Registrar):
             else:
                 self._require_joined(self.signer.require(name, kind), view)
                 signed = self.signer.change(name, change, unix_time())
-            result = self._send(signed, send, _without_routes(fields) | self._values(signed.entry))
+            result = self._send(signed, send, self._request(fields, signed.entry, kind))
             warnings = self._sign_members(self.signer.members(signed.entry))
             return _warn(result, [*warnings, *self._sign_sites(signed.previous, signed.entry)])
 
@@ -374,11 +374,21 @@ class SigningRegistrar(Registrar):
         self.signer.delivered(signed)
         return _warn(result, signed.warnings)
 
-    def _values(self, entry: LedgerEntry) -> dict[str, Any]:
-        """Return the name, prefixes and group in the signer's record of a peer, as API fields."""
-        fields = {"name": entry.name, "prefixes": _texts(entry.certificate.prefixes)}
+    def _request(self, fields: Fields, entry: LedgerEntry, kind: CertificateKind | None) -> Fields:
+        """Return a request with the certified values. Only a group's API keeps its ``routes``."""
+        is_group = kind is CertificateKind.GROUP
+        typed = {key: value for key, value in fields.items() if is_group or key != "routes"}
+        return typed | self._values(entry, kind)
+
+    def _values(self, entry: LedgerEntry, kind: CertificateKind | None) -> dict[str, Any]:
+        """Return the values in the signer's record of a peer, as fields for the API of a kind."""
+        routes = group_routes(entry.certificate)
+        prefixes = (prefix for prefix in entry.certificate.prefixes if prefix not in routes)
+        fields = {"name": entry.name, "prefixes": _texts(prefixes)}
         if entry.certificate.kind is not CertificateKind.GROUP:
             fields["group"] = self.signer.group_of(entry).name if entry.group else ""
+        elif routes and kind is CertificateKind.GROUP:  # Release 0.3 refuses even an empty list.
+            fields["routes"] = _texts(routes)
         return fields
 
     def _with_own_values(self, view: Fields, name: str, typed_endpoint: str | None) -> Any:
@@ -443,7 +453,7 @@ def parse_prefixes(field: str, prefixes: Iterable[str]) -> tuple[PackedPrefix, .
         raise ConfigError(f"{field}: {error}") from error
 
 
-def _typed(fields: Fields) -> Change:
+def _typed(fields: Fields, kind: CertificateKind | None = None) -> Change:
     """Parse the fields that a certificate depends on. Raises ConfigError."""
     for field, reason in _REFUSED_FIELDS.items():
         if field in fields:
@@ -459,12 +469,9 @@ def _typed(fields: Fields) -> Change:
         raise ConfigError("routes: must be networks; a single address is one of the prefixes")
     for field in fields.keys() & _KEY_FIELDS:
         values["holder"] = bytes(parse_key(field, fields[field])) if fields[field] else b""
+    if kind is CertificateKind.GROUP:
+        values["group_routes"] = values.pop("routes", None)
     return Change(**values)
-
-
-def _without_routes(fields: Fields) -> dict[str, Any]:
-    """Remove ``routes`` from a request, so that the servers store only the certified prefixes."""
-    return {key: value for key, value in fields.items() if key != "routes"}
 
 
 def _refuse_takeover(signed: Signed) -> None:

@@ -6,6 +6,8 @@ import json
 import tomllib
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
+from ipaddress import ip_network
+from itertools import product
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock, patch
@@ -17,6 +19,7 @@ from msgspec.structs import replace
 from support.builders import state_machine
 from support.builders.admin_cluster import Ended, serving, wgmap
 from support.builders.tls_api import Opened, opening
+from wgmap.addresses import prefix_to_bytes
 from wgmap.errors import ConfigError, ExitCode
 from wgmap.identifiers import PeerNumber, TenantId
 from wgmap.limits.token_bucket import Rate
@@ -48,10 +51,10 @@ from wgmap_cluster.admin.api.fields import format_key
 from wgmap_cluster.admin.feed import Feed
 from wgmap_cluster.admin.gateway_health import OLD_RELEASE, GatewayHealth
 from wgmap_cluster.admin.http import auth
-from wgmap_cluster.state.commands import Expire, Hold, SetPresence
+from wgmap_cluster.state.commands import Expire, Hold, RecordReports, SetPresence, version_of
 from wgmap_cluster.state.machine import Machine, digest
 from wgmap_cluster.state.prefixes import text
-from wgmap_cluster.state.rows import Audit, Event, Presence
+from wgmap_cluster.state.rows import Audit, Event, HostReport, Presence
 from wgmap_cluster.state.state import State
 from wgmap_cluster.state.usage import totals_of
 from wgmap_cluster.stream.notes import ClusterTime
@@ -868,3 +871,109 @@ async def test_replayed_events_leave_out_the_gateways_peers_on_request(
 
     assert await enrolled(hide_managed=False) == ["edge", "edge-1", "edge-2", "phone"]
     assert await enrolled(hide_managed=True) == ["phone"]
+
+
+HOSTED = "172.20.0.0/16"
+ADD_HOSTED = f"tenant add acme --overlay 10.66.0.0/16 --overlay {HOSTED}"
+SET_EDGE = "group set edge --tenant acme"
+
+
+async def test_a_route_wider_than_the_pool_is_no_pool_and_stays_when_the_pool_grows(
+    isp: Isp,
+) -> None:
+    await isp.run(ADD_HOSTED)
+    await isp.run("device add phone --tenant acme")
+    assert version_of(isp.state.cluster) == 1
+    await isp.run(f"{SET_EDGE} --route {HOSTED}")
+    assert version_of(isp.state.cluster) == 2
+    view = json.loads(await isp.run(f"{SET_EDGE} --prefix 10.66.254.0/23 --json"))
+    assert (view["pools"], view["routes"]) == (["10.66.254.0/23"], [HOSTED])
+    assert HOSTED not in view["prefixes"]
+    group, *_ = isp.state.managed_peers(TenantId(1))
+    assert HOSTED in map(text, group.spec.prefixes)
+
+    assert "overlaps" in await isp.refusal("device add box --tenant acme --route 172.20.7.0/24")
+    assert "inside a pool" in await isp.refusal(f"{SET_EDGE} --route 10.66.254.0/25")
+    assert "outside the overlay" in await isp.refusal(f"{SET_EDGE} --route 172.21.0.0/16")
+    await isp.run(f"{SET_EDGE} --no-routes")
+    assert HOSTED not in map(text, isp.state.peers[group.number].spec.prefixes)
+    assert version_of(isp.state.cluster) == 2
+
+
+async def test_a_tenant_cannot_set_or_remove_the_routes_of_its_hand_off(isp: Isp) -> None:
+    await isp.run(ADD_HOSTED)
+    await isp.run("gateway place edge --tenant acme")
+    await isp.run(f"{SET_EDGE} --route 172.20.0.0/24")
+    token = await isp.run("token create acme --role operate --tenant acme")
+    for path, routes in product(("groups", "peers"), ([HOSTED], [])):
+        async with (
+            isp.opened.session(token) as session,
+            session.patch(f"/v1/{path}/edge", json={"routes": routes}) as response,
+        ):
+            assert not response.ok
+    assert json.loads(await isp.run("group show edge --tenant acme --json"))["routes"] == [
+        "172.20.0.0/24"
+    ]
+
+
+async def test_the_gateway_and_the_tenant_show_which_routes_of_a_hand_off_work(isp: Isp) -> None:
+    await isp.run(ADD_HOSTED)
+    assert "no gateway west" in await isp.refusal("gateway place west --tenant acme")
+    await isp.run("gateway place edge --tenant acme")
+    assert json.loads(await isp.run("tenant show acme --json"))["handoff"] is None
+    assert "HAND-OFF" not in await isp.run("gateway show edge")
+
+    _, member, _ = isp.state.managed_peers(TenantId(1))
+    offered = tuple(prefix_to_bytes(ip_network(f"172.20.{each}.0/24")) for each in (1, 2))
+    report = HostReport("0.4.0", offered, b"", "", member.tenant)
+    await isp.opened.cluster.apply(RecordReports(((member.control_address, report),)))
+    await isp.run(f"{SET_EDGE} --route 172.20.1.0/25 --route 172.20.3.0/24")
+    assert json.loads(await isp.run("tenant show acme --json"))["handoff"] == {
+        "routes": ["172.20.3.0/24", "172.20.1.0/25"],
+        "unapproved": ["172.20.2.0/24"],
+        "unoffered": ["172.20.3.0/24"],
+    }
+    row = "acme 172.20.3.0/24 172.20.1.0/25 172.20.2.0/24 172.20.3.0/24"
+    assert (await isp.run("gateway show edge")).splitlines()[-1].split() == row.split()
+    assert "172.20.2.0/24" in await isp.run("tenant show acme")
+
+
+async def test_a_signed_tenant_certifies_its_routes_but_not_as_pools(isp: Isp) -> None:
+    async def certified() -> tuple[bool, list[str]]:
+        listed = (await isp.listed())["acme"]
+        member = trust.verify(listed.signer, listed.members[0].certificate).certificate
+        return HOSTED in map(text, member.group_prefixes), list(map(text, member.pools))
+
+    await isp.run(ADD_HOSTED)
+    await isp.sign(INIT)
+    route = f"group set shared-gateway --tenant acme --route {HOSTED}"
+    assert "needs a new certificate" in await isp.refusal(route)
+    await isp.sign(route)
+    assert "Address = 10.66.255." in (await isp.sign("device add phone")).out
+    assert "cannot overlap" in (await isp.sign("invite web --prefix 172.20.0.9/32", fails=True)).err
+    await isp.sign("group set shared-gateway --prefix 10.66.254.0/23")
+    assert not (await isp.sign("trust renew")).err
+    assert await certified() == (True, ["10.66.254.0/23"])
+    await isp.sign("group set shared-gateway --no-routes")
+    assert await certified() == (False, ["10.66.254.0/23"])
+    assert json.loads(await isp.run("tenant show acme --json"))["handoff"] is None
+
+
+async def test_a_pool_of_public_addresses_takes_more_customers_than_a_group_has_sites(
+    isp: Isp,
+) -> None:
+    """The way of docs/customers/public-addresses.md."""
+    blocks = "198.51.100.0/24", "2001:db8:100::/40"
+    await isp.run("tenant add static " + " ".join(f"--overlay {each}" for each in blocks))
+    pools = " ".join(f"--prefix {each}" for each in blocks)
+    await isp.run(
+        f"group add static --tenant static --address 192.0.2.9 {pools} --exit --gateway-key {KEY}"
+    )
+    for number in range(1, 71):
+        route = f"--route 2001:db8:100:{number:x}00::/56"
+        await isp.run(f"device add c{number} --tenant static --exit {route}")
+    file = await isp.run("device show c70 --tenant static --mtu 1420")
+    assert "Address = 198.51.100.71/32" in file
+    assert "MTU = 1420" in file
+    assert json.loads(await isp.run("group show static --tenant static --json"))["sites"] == []
+    assert "mtu: must be" in await isp.refusal("device show c1 --tenant static --mtu 1000")
