@@ -32,6 +32,7 @@ from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.types import GatewayStatus, Status
 from wgmap_agent.host import metrics as agent_metrics
 from wgmap_agent.shared_gateway.config import TenantsConfig
+from wgmap_agent.shared_gateway.handoff import Handoff
 from wgmap_cluster import main as server_main
 from wgmap_cluster.admin import metrics as server_metrics
 from wgmap_cluster.admin.api.root import AdminApi
@@ -57,6 +58,9 @@ TYPE_NAMES: dict[object, str] = {
     ipaddress.IPv6Address: "IPv6 address",
     ipaddress.IPv4Network: "prefix",
     ipaddress.IPv6Network: "IPv6 prefix",
+    ipaddress.IPv4Interface: "ADDRESS/LENGTH",
+    ipaddress.IPv6Interface: "",
+    typing.Any: "tables",
     type(None): "",
 }
 BOUNDS = {"gt": "above", "ge": "from", "lt": "below", "le": "to"}
@@ -78,7 +82,7 @@ def configuration() -> str:
         " follows the map servers. `agent.toml` is yours, is optional, and takes precedence.\n\n"
         + "\n".join(sections(AgentConfig, ""))
         + "\n## wgmap-agent supervise\n\n`wgmap-agent enable-shared-gateway` writes this file.\n\n"
-        + "\n".join(sections(TenantsConfig, ""))
+        + "\n".join((*sections(TenantsConfig, ""), *subsection("[handoff.TENANT]", Handoff)))
     )
 
 
@@ -98,9 +102,14 @@ def sections(model: type[BaseModel], path: str) -> Iterator[str]:
     if rows:
         yield table(("key", "value", "default", "meaning"), rows)
     for title, section in subsections:
-        text = " ".join((section.__doc__ or "").partition(":")[2].split())
-        yield f"### `{title}`\n\n{text[:1].upper()}{text[1:]}\n".replace("``", "`")
-        yield from sections(section, title.strip("[]"))
+        yield from subsection(title, section)
+
+
+def subsection(title: str, model: type[BaseModel]) -> Iterator[str]:
+    """Yield the heading of a TOML table, such as "[data]", and then its ``sections``."""
+    text = " ".join((model.__doc__ or "").partition(":")[2].split())
+    yield f"### `{title}`\n\n{text[:1].upper()}{text[1:]}\n".replace("``", "`")
+    yield from sections(model, title.strip("[]"))
 
 
 def _section_model(annotation: object) -> tuple[type[BaseModel] | None, bool]:
@@ -150,7 +159,7 @@ def _default(info: FieldInfo) -> str:
     if info.is_required():
         return ""
     value = info.default
-    if value is None or value == ():
+    if value is None or value in ((), {}):
         return "absent"
     return f"`{str(value).lower() if isinstance(value, bool) else value}`"
 

@@ -71,6 +71,13 @@ def _parse_network6(text: str) -> ipaddress.IPv6Network:
     return ipaddress.IPv6Network(str(parse_network(text)))
 
 
+def _parse_interface_address(text: str) -> ipaddress.IPv4Interface | ipaddress.IPv6Interface:
+    address, _, length = text.partition("/")
+    if not length.isdecimal():
+        raise ValueError(f"{text} is not ADDRESS/LENGTH")
+    return ipaddress.ip_interface(f"{parse_address(address)}/{length}")
+
+
 def _schema(description: str, **keywords: Any) -> WithJsonSchema:
     """Describe a string for the OpenAPI document, where JSON Schema has no format for it."""
     return WithJsonSchema({"type": "string", "description": description, **keywords})
@@ -93,6 +100,10 @@ NetworkField = Annotated[
         "A prefix without host bits, or an address.",
         anyOf=[{"format": "ipv4"}, {"format": "ipv6"}, {"pattern": "^[0-9A-Fa-f.:]+/[0-9]{1,3}$"}],
     ),
+]
+InterfaceAddressField = Annotated[
+    ipaddress.IPv4Interface | ipaddress.IPv6Interface,
+    _parsed_with(_parse_interface_address, (ipaddress.IPv4Interface, ipaddress.IPv6Interface)),
 ]
 Network4Field = Annotated[
     ipaddress.IPv4Network, _parsed_with(ipaddress.IPv4Network, ipaddress.IPv4Network)

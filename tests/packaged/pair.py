@@ -46,7 +46,7 @@ class Tenant:
     @property
     def worker(self) -> Worker:
         """The tenant's worker on web1."""
-        return worker_of(self.slot, TENANTS_PER_WORKER, is_signed=False)
+        return worker_of(self.slot, TENANTS_PER_WORKER, is_alone=False)
 
     @property
     def unit(self) -> str:

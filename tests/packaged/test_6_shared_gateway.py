@@ -11,6 +11,7 @@ import re
 import signal
 import socket
 import time
+import tomllib
 from collections.abc import Callable, Iterable
 from contextlib import AsyncExitStack
 from ipaddress import ip_network
@@ -25,9 +26,10 @@ from packaged.pair import HOST, LANS, PUBLIC, RESOLVER, SHARES, Pair, Tenant
 from packaged.site import BUILD, Machine, Site
 from packaged.traffic import PORT, TRAILING_PACKETS, connected
 from support.builders.policies import rule
-from support.connections import Outcome, attempt, drain, listening, open_socket
+from support.connections import Outcome, attempt, drain, listening, open_socket, wait_until_seen
 from support.flows import flow
 from support.waiting import TIMEOUT_S, eventually, wait_until
+from wgmap.config import to_toml
 from wgmap_agent import paths
 from wgmap_agent.shared_gateway import budget
 from wgmap_agent.shared_gateway.addresses import link_of
@@ -342,6 +344,57 @@ async def test_suspension_and_deletion_leave_nothing_behind(pair: Pair) -> None:
 
     assert await lost_during([staying], lambda: end(suspended, "suspend")) == 0
     assert await lost_during([staying], lambda: end(deleted, "delete --with-peers --yes")) == 0
+
+
+def test_a_hand_off_reaches_its_own_vlan_and_root_in_its_namespace_no_other(pair: Pair) -> None:
+    tenant = pair.tenants[0]
+    router = pair.upstream
+    pair.first.run(f"ip link add trunk up type veth peer switch netns {router.name}")
+    router.run("ip link set switch up")
+    for vlan in (100, 200):
+        router.run(f"ip link add link switch name in{vlan} up type vlan id {vlan}")
+    router.run("ip link add link in100 name inner200 up type vlan id 200")
+    router.run("ip address add 10.77.64.1/24 dev in100")
+    router.run("ip route add 10.77.0.0/16 via 10.77.64.2")
+    pair.first.run("ip link add link trunk name trunk.100 up type vlan id 100")
+    pair.first.run("ip link add link trunk name control up type vlan id 101")
+
+    def hand_off(interface: str) -> None:
+        link = {"addresses": ["10.77.64.2/24"], "next_hops": ["10.77.64.1"]}
+        entry = link | {"instance_id": 1, "interface": interface, "routes": ["10.77.64.0/20"]}
+        settings = tomllib.loads(paths.TENANTS_CONFIG.read_text())
+        paths.TENANTS_CONFIG.write_text(to_toml(settings | {"handoff": {tenant.name: entry}}))
+        pair.first.run("systemctl restart wgmap-tenants")
+
+    hand_off("trunk")
+    wait_until(lambda: "trunk is the trunk of" in str(pair.status()), lambda: str(pair.status()))
+    hand_off("trunk.100")
+    pair.site.wgmap(f"group set edge --tenant {tenant.name} --route 10.77.64.0/20")
+    wait_until_seen(tenant.device.name, router.name, "10.77.64.1", "10.77.128.2")
+    wait_until_seen(router.name, tenant.host.name, HOST, "10.77.64.1")
+    assert "the router answers" in pair.first.run("wgmap-agent doctor", check=False)
+
+    def count_hopping_frames(inside: Machine, interface: str) -> int:
+        """Send into VLAN 200 as root of a namespace, and return what the other VLANs have got."""
+
+        def received() -> int:
+            links = json.loads(router.run("ip -json -statistics link"))
+            others = (link for link in links if link["ifname"] in {"in200", "inner200"})
+            return sum(link["stats64"]["rx"]["packets"] for link in others)
+
+        before = received()
+        inside.run(f"ip link set {interface} up")
+        inside.run(f"ip link set {interface} type vlan reorder_hdr off", check=False)
+        inside.run(f"ip link add link {interface} name hop up type vlan id 200")
+        inside.run("ip address add 192.168.77.2/24 dev hop")
+        assert not inside.reaches("192.168.77.1")  # The attempt sends ARP requests.
+        return received() - before
+
+    assert count_hopping_frames(tenant.inside, "handoff") == 0
+    # The control: with a VLAN interface of its own, the same steps succeed.
+    pair.first.run(f"ip link set control netns {tenant.inside.name}")
+    tenant.inside.run("ip link delete hop")
+    assert count_hopping_frames(tenant.inside, "control") > 0
 
 
 def test_purging_the_package_removes_the_tenants_and_the_key(pair: Pair) -> None:

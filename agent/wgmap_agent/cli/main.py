@@ -113,9 +113,10 @@ def check_config(file: Path, tenants: bool) -> None:
     from wgmap.config import load  # noqa: PLC0415  # slow to import
     from wgmap_agent.config import validate  # noqa: PLC0415
     from wgmap_agent.shared_gateway.config import TenantsConfig  # noqa: PLC0415
+    from wgmap_agent.shared_gateway.handoff import Handoffs  # noqa: PLC0415
 
     if tenants:
-        load(file, TenantsConfig)
+        Handoffs(load(file, TenantsConfig).handoff).check(str(file))
     else:
         validate(file)
     print_result({"valid": True}, f"{file} is valid")

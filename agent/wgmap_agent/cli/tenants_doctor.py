@@ -1,10 +1,12 @@
 """``wgmap-agent doctor`` on a machine of a shared gateway, which has no agent of its own."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from math import ceil
 from pathlib import Path
 
+from wgmap.addresses import IPAddress
 from wgmap.cli.checks import Finding, failed, passed, warned
 from wgmap.config import load
 from wgmap.errors import WgmapError
@@ -16,8 +18,11 @@ from wgmap_agent.host import reach
 from wgmap_agent.shared_gateway import capacity, status, unanswered
 from wgmap_agent.shared_gateway.addresses import LINK_PREFIX
 from wgmap_agent.shared_gateway.config import TenantsConfig
+from wgmap_agent.shared_gateway.handoff import Handoff, Handoffs
+from wgmap_agent.shared_gateway.slots import Slots
 
 HEADROOM = 1.25  # times the present tenants, for which the machine should suffice
+PROBING_THREADS = 32  # A silent router takes three seconds for each address.
 
 
 def check(path: Path) -> list[Finding]:
@@ -27,6 +32,7 @@ def check(path: Path) -> list[Finding]:
         *check_reachability(config),
         _check_exit(),
         *_check_supervisor(config.directory),
+        *_check_handoffs(config),
         _check_capacity(config),
     ]
 
@@ -89,6 +95,42 @@ def _check_supervisor(directory: Path) -> Iterator[Finding]:
         yield passed("tenants", detail)
     else:
         yield warned("tenants", detail, "wgmap-agent tenants says why")
+
+
+def _check_handoffs(config: TenantsConfig) -> list[Finding]:
+    """Check each entry of the file, and ask the router of each valid one for its addresses."""
+    handoffs = Handoffs(config.handoff)
+    slots: dict[str, int] = {}
+    with suppress(WgmapError):  # Another check reports that no supervisor runs.
+        slots = {tenant.name: tenant.slot for tenant in status.read(config.directory).tenants}
+
+    def check_router(name: str) -> Finding:
+        return _check_router(Slots(config), name, slots.get(name), handoffs.valid[name])
+
+    with ThreadPoolExecutor(PROBING_THREADS) as threads:
+        routers = list(threads.map(check_router, handoffs.valid))
+    advice = f"correct tenants.toml, and run systemctl restart {status.UNIT}"
+    errors = handoffs.errors.items()
+    return [*(failed("hand-off", f"{name}: {why}", advice) for name, why in errors), *routers]
+
+
+def _check_router(slots: Slots, name: str, slot: int | None, handoff: Handoff) -> Finding:
+    if slot is None:
+        advice = f"unless it is suspended or renamed, run wgmap gateway place --tenant {name}"
+        return warned("hand-off", f"{name}: this machine has no tenant of that name", advice)
+    if slots.version(slot).handoff != handoff.digest:
+        advice = f"see wgmap-agent tenants; after a change, run systemctl restart {status.UNIT}"
+        return failed("hand-off", f"{name}: its link is not set up as tenants.toml says", advice)
+    silent = [hop for hop in handoff.next_hops if not slots.is_answering(slot, hop)]
+    if silent:
+        detail = f"{name}: the router does not answer at {_list(silent)} on {handoff.interface}"
+        advice = f"check the carrier of {handoff.interface}, its VLAN, and the router's addresses"
+        return failed("hand-off", detail, advice)
+    return passed("hand-off", f"{name}: the router answers at {_list(handoff.next_hops)}")
+
+
+def _list(addresses: Iterable[IPAddress]) -> str:
+    return " and ".join(map(str, addresses))
 
 
 def _check_capacity(config: TenantsConfig) -> Finding:

@@ -17,6 +17,7 @@ _ADDRESSES = IPv4Network(LINK_NETWORK)
 LINK_PREFIX = "wgmap-t"  # of the machine's ends; the slot follows
 TENANT_INTERFACE = "eth0"
 _NEW_INTERFACE = "wgmap-new"  # its first name, which must be free on the machine too
+HANDOFF_GROUP = 4342  # the interface group of the operator's interfaces that are handed off
 DATA_PORT = 51820  # These two are the same in each namespace. The devices' port is not translated.
 CONTROL_PORT = 51823
 # Without ARP, the kernel sends each frame to the interface's own address. So both ends have it.

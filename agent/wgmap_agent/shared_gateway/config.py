@@ -2,7 +2,7 @@
 
 from ipaddress import IPv4Address
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 from pydantic import Field
 
@@ -47,8 +47,9 @@ class TenantsConfig(DocumentedSection):
     """Give every tenant's agent this `cache.max_age_hours`, and `cache.enforce_max_age`; absent:
     rights outlast any outage."""
     tenants_per_worker: int = Field(default=100, ge=1, le=MAX_TENANTS_PER_WORKER)
-    """Tenants whose agents share one process; with 1, none do. A signed tenant is always alone.
-    A change makes the machine set up its tenants anew, so make it on the standby."""
+    """Tenants whose agents share one process; with 1, none do. A signed tenant is always alone,
+    as is one with a hand-off. A change makes the machine set up its tenants anew, so make it on the
+    standby."""
     launcher: Literal["systemd", "processes"] = "systemd"
     """Run the workers as units, or as plain processes without limits, as in a lab."""
     directory: Path = paths.TENANTS
@@ -57,3 +58,5 @@ class TenantsConfig(DocumentedSection):
     """Start of the names in `ip netns`, which end with the slot."""
     first_uid: int = Field(default=1_900_000_000, ge=65_536, le=2_000_000_000)
     """First of 31,000 user and group IDs for the workers, which must be unused on this machine."""
+    handoff: dict[str, Any] = Field(default={})  # ``Handoffs`` validates each entry alone.
+    """Links from tenants to your own routers: see below."""

@@ -9,6 +9,8 @@ follows the changes and not the number of tenants. The comparison yields the slo
                        |     ^
                        +START+
 
+A connected slot with a hand-off also gets SET_ROLE: at each failover, and then periodically.
+
 Each kind of step has a queue and a limit of its own. So 5,000 starts delay no suspension.
 
 A slot is *outdated* if release 0.3 has made it, or if its tenant belongs in another worker. It
@@ -18,7 +20,7 @@ Start reading at ``Core._next_step``.
 """
 
 from collections import OrderedDict
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from math import ceil, inf
@@ -27,6 +29,7 @@ from typing import NamedTuple, TypeAlias
 from wgmap.protocol.shared_gateways import SLOTS, ListedTenant
 from wgmap_agent.core.problems import Note
 from wgmap_agent.core.schedule import MAX_DOUBLINGS, Timers
+from wgmap_agent.shared_gateway.handoff import Handoff
 from wgmap_agent.shared_gateway.job_queue import JobQueue
 from wgmap_agent.shared_gateway.placement import Worker, worker_of
 
@@ -38,6 +41,10 @@ MAX_RETRY_S = 60.0
 # The survey inspects all slots in turn, for damage of which no event tells.
 SURVEY_S = 10.0  # for one round, at least
 SURVEYED_PER_S = 10  # slots, at most
+# Between two announcements of a hand-off's addresses, in case the router misses one. The time
+# doubles after a failover.
+MIN_ANNOUNCE_S = 1.0
+MAX_ANNOUNCE_S = 10.0
 STARTING = "its agent is starting"
 OUTDATED = "its slot waits to be made anew"
 
@@ -51,6 +58,7 @@ class Version(NamedTuple):
     digest: str  # of the files with which its programs were started; empty before that
     certified: str = ""  # from ``files.certified_digest``
     basis: str = ""  # the release, Python and machine's settings with which its programs started
+    handoff: str = ""  # the digest of its hand-off; empty if it has none
 
 
 class Installed(NamedTuple):
@@ -66,6 +74,7 @@ class Plan(NamedTuple):
     version: Version
     files: dict[str, str]  # the text by the name
     refusal: str = ""  # the reason why the entry is unusable; then there are no files
+    handoff: Handoff | None = None
 
 
 class Step(Enum):
@@ -73,6 +82,7 @@ class Step(Enum):
 
     DISCONNECT = auto()  # Delete its link, because its tenant must not use it any more.
     EVICT = auto()  # The same, because the slot is outdated or damaged.
+    SET_ROLE = auto()  # Add and announce the addresses of its hand-off, or delete them.
     REMOVE = auto()  # Stop its programs, and delete its namespace and files.
     CREATE = auto()  # Make its namespace and link.
     START = auto()  # Write its files, and have its worker run them.
@@ -81,7 +91,7 @@ class Step(Enum):
     INSPECT = auto()  # Find out whether it is damaged, or has too many neighbours.
 
 
-_CHANGES = Step.DISCONNECT, Step.EVICT, Step.REMOVE, Step.CREATE, Step.START
+_CHANGES = Step.DISCONNECT, Step.EVICT, Step.SET_ROLE, Step.REMOVE, Step.CREATE, Step.START
 
 
 class Job(NamedTuple):
@@ -92,6 +102,7 @@ class Job(NamedTuple):
     tenant: ListedTenant | None
     plan: Plan | None
     worker: Worker | None  # in which the slot is, or is being made
+    is_active: bool = False  # whether the machine had the floating address
 
 
 class Standing(NamedTuple):
@@ -114,6 +125,7 @@ class _Slot:
     is_doomed: bool = False  # It was found damaged, or was chosen for eviction.
     served_as: str = ""  # the tenant's name in its worker's orders
     rules: tuple[str, bool] | None = None  # the tenant's ID and exit in the machine's table
+    role: bool | None = None  # the last SET_ROLE's ``is_active``; None if another one is due
     change: Job | None = None  # the one that is running
     inspection: Job | None = None  # likewise, unless a change has made its result worthless
     allowed_at: dict[Step, float] = field(default_factory=dict)
@@ -138,9 +150,23 @@ class _Slot:
         """
         if self.installed is None or self.plan is None or not self.installed.version.tenant:
             return False
+        if self.installed.version.handoff != self.plan.version.handoff:
+            return True
         if self.plan.refusal:
             return self.installed.version.basis != self.plan.version.basis
         return self.installed.version.certified != self.plan.version.certified
+
+    @property
+    def may_return_soon(self) -> bool:
+        """Whether it is listed, with neither an unusable entry nor a hand-off that fails."""
+        if self.plan and (self.plan.refusal or (self.plan.version.handoff and self.failure)):
+            return False
+        return self.tenant is not None
+
+    @property
+    def has_handoff(self) -> bool:
+        """Whether it is connected, and has a link to the operator's router too."""
+        return self.is_connected and bool(self.installed and self.installed.version.handoff)
 
     @property
     def wanted_rules(self) -> tuple[str, bool] | None:
@@ -160,13 +186,18 @@ class Core:
         occupied: The slots that are listed, or may still have a link or counters.
     """
 
-    def __init__(self, tenants_per_worker: int, *, cores: int) -> None:
+    def __init__(
+        self, tenants_per_worker: int, *, cores: int, handed_off: Container[str] = ()
+    ) -> None:
+        """Begin without slots. ``handed_off`` has the names of the tenants with a hand-off."""
         self.occupied: set[int] = set()
         self._tenants_per_worker = tenants_per_worker
+        self._handed_off = handed_off
         self._max_evicted = max(MIN_EVICTED, cores)
         self._queues = {
             Step.DISCONNECT: JobQueue(4),
             Step.EVICT: JobQueue(4),
+            Step.SET_ROLE: JobQueue(8),  # It mostly waits for the kernel.
             Step.REMOVE: JobQueue(SLOTS),  # Each waits for its worker, and then all go together.
             Step.CREATE: JobQueue(1 + cores, limit_per_group=cores),
             Step.START: JobQueue(STARTS_PER_WORKER + 2 * cores, STARTS_PER_WORKER),
@@ -178,12 +209,14 @@ class Core:
         self._has_list = False
         self._has_settings = False
         self._has_address: bool | None = None
+        self._role_changed_at = 0.0
         self._hears_servers = False
         self._outdated: OrderedDict[int, None] = OrderedDict()  # those that still serve
         self._evicted: set[int] = set()  # until their tenants have started again
         # The workers of another ``tenants_per_worker`` have the user IDs that the new ones need.
         self._former_workers: dict[Worker, set[int]] = {}  # with their slots
         self._blocked: set[int] = set()  # the slots that wait for the end of one
+        self._with_handoff: set[int] = set()  # the connected slots that have one
         self._wrong_rules: set[int] = set()
         self._reviewed: set[int] = set()  # since the last call of ``take_standings``
         self._timers.call_at(-inf, self._survey)
@@ -196,7 +229,7 @@ class Core:
             slot.rules = "", False  # They are unknown, and must be written or deleted.
             self._slots[number] = slot
             self.occupied.add(number)
-            shared = worker_of(number, self._tenants_per_worker, is_signed=False)
+            shared = worker_of(number, self._tenants_per_worker, is_alone=False)
             if content.worker and len(content.worker.slots) > 1 and content.worker != shared:
                 self._former_workers.setdefault(content.worker, set()).add(number)
 
@@ -245,7 +278,8 @@ class Core:
         """Record whether the machine has the floating address."""
         if has_address != self._has_address:
             self._has_address = has_address
-            for number in list(self._outdated):
+            self._role_changed_at = now
+            for number in [*self._outdated, *self._with_handoff]:
                 self._review(now, number)
 
     def on_health(self, now: float, number: int, complaint: str, notes: tuple[Note, ...]) -> None:
@@ -290,7 +324,7 @@ class Core:
             slot.installed = Installed(slot.plan.version._replace(digest=""), self._worker(slot))
             slot.is_connected = True
         worker = slot.installed.worker if slot.installed else None
-        job = Job(step, slot.number, slot.tenant, slot.plan, worker)
+        job = Job(step, slot.number, slot.tenant, slot.plan, worker, bool(self._has_address))
         if step is Step.PLAN:
             slot.needs_plan = False
         elif step is Step.INSPECT:
@@ -331,6 +365,11 @@ class Core:
             slot.is_connected = False
             slot.complaint = STARTING
             slot.notes = ()
+            slot.role = None
+        elif job.step is Step.SET_ROLE:
+            slot.role = job.is_active
+            pause_s = min(max(now - self._role_changed_at, MIN_ANNOUNCE_S), MAX_ANNOUNCE_S)
+            self._timers.call_at(now + pause_s, self._repeat_role, job.slot)
         elif job.step is Step.REMOVE:
             slot.installed = None
             slot.is_doomed = False
@@ -346,9 +385,15 @@ class Core:
         slot.allowed_at[job.step] = now + min(delay_s, MAX_RETRY_S)
         slot.failures += 1
         slot.failure = reason
-        if job.step is Step.CREATE:
+        if job.step in {Step.CREATE, Step.SET_ROLE}:
             slot.is_doomed = True
         self._review(now, job.slot)
+
+    def _repeat_role(self, now: float, number: int) -> None:
+        """Have a hand-off's role set again, which also finds a link that is gone."""
+        if slot := self._slots.get(number):
+            slot.role = None
+            self._review(now, number)
 
     def _on_started(self, now: float, slot: _Slot, job: Job) -> None:
         assert job.plan is not None
@@ -395,8 +440,9 @@ class Core:
             self._outdated[number] = None
         else:
             self._outdated.pop(number, None)
-        if slot.tenant is None or (slot.plan and slot.plan.refusal):
+        if not slot.may_return_soon:
             self._evicted.discard(number)
+        _set_member(self._with_handoff, number, is_member=slot.has_handoff)
         _set_member(self._wrong_rules, number, is_member=slot.rules != slot.wanted_rules)
         is_occupied = bool(slot.tenant or slot.is_connected or slot.rules)
         _set_member(self.occupied, number, is_member=is_occupied)
@@ -415,13 +461,20 @@ class Core:
         # nothing takes the address away from there any more.
         if slot.is_doomed or (slot.installed.worker is None and self._has_address is False):
             return Step.EVICT
+        if slot.has_handoff and self._has_address not in {None, slot.role}:
+            return Step.SET_ROLE
+        return Step.START if self._needs_start(slot) else None
+
+    def _needs_start(self, slot: _Slot) -> bool:
+        """Return whether a connected slot's programs must get its plan."""
         if self._is_outdated(slot) or not self._can_start(slot):
-            return None
+            return False
+        assert slot.installed is not None
         assert slot.plan is not None
         assert slot.tenant is not None
         # A start that has failed may have written some files of another plan.
         is_current = slot.installed.version == slot.plan.version and not slot.failure
-        return None if is_current and slot.served_as == slot.tenant.name else Step.START
+        return not is_current or slot.served_as != slot.tenant.name
 
     def _can_start(self, slot: _Slot) -> bool:
         """Return whether a slot has a usable plan, and its rules in the machine's table."""
@@ -441,8 +494,9 @@ class Core:
 
     def _worker(self, slot: _Slot) -> Worker:
         """Return the worker that a slot's listed tenant should have."""
-        is_signed = bool(slot.tenant and slot.tenant.signer)
-        return worker_of(slot.number, self._tenants_per_worker, is_signed=is_signed)
+        tenant = slot.tenant
+        is_alone = tenant is not None and (bool(tenant.signer) or tenant.name in self._handed_off)
+        return worker_of(slot.number, self._tenants_per_worker, is_alone=is_alone)
 
     # Outdated slots
 

@@ -9,16 +9,23 @@ from typing import Any, TypeAlias
 from wgmap.addresses import IPAddress, parse_address
 from wgmap.config import parse, to_toml
 from wgmap.errors import ConfigError
-from wgmap.protocol.shared_gateways import ListedTenant, derive_certified_keys, derive_keys
+from wgmap.protocol.shared_gateways import (
+    ListedMember,
+    ListedTenant,
+    derive_certified_keys,
+    derive_keys,
+)
 from wgmap.protocol.trust import Credentials, Trust, UntrustedError
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_agent.assignment import certified
 from wgmap_agent.config import PRIVATE_RANGES, AgentConfig, IdentityFile
 from wgmap_agent.config import Files as AgentFiles
+from wgmap_agent.core.control.records import UNUSABLE
 from wgmap_agent.core.prefixes import is_covered
 from wgmap_agent.gateway import dnsmasq
 from wgmap_agent.host.store import CONTROL_KEY, TRUST
 from wgmap_agent.paths import IDENTITY
+from wgmap_agent.shared_gateway.handoff import Handoff
 from wgmap_agent.shared_gateway.sandbox import (
     AGENT_CONFIG,
     HOME,
@@ -39,6 +46,7 @@ def make_files(
     key: PrivateKey,
     resolvers: Iterable[IPAddress],
     max_age_hours: float | None = None,
+    handoff: Handoff | None = None,
 ) -> Files:
     """Return the configuration and key files of a tenant's gateway on the machine in ``seat``.
 
@@ -48,9 +56,7 @@ def make_files(
     """
     credentials = None
     try:
-        (member,) = (member for member in tenant.members if member.seat == seat)
-        # The servers choose no other settings.
-        identity = parse(member.identity.encode(), IdentityFile, _SOURCE)
+        member, identity = find_member(tenant, seat)
         keys = derive_keys(key, PublicKey.parse(tenant.salt))
         if tenant.signer:
             salt = PublicKey(tenant.signer_salt)
@@ -68,6 +74,12 @@ def make_files(
     settings = _settings(identity, tenant.domain, is_signed=credentials is not None)
     if max_age_hours is not None:
         settings["cache"] = {"max_age_hours": max_age_hours, "enforce_max_age": True}
+    if handoff is not None:
+        settings["agent"]["routes"] = [*map(str, handoff.routes)]
+        settings["gateway"]["routed_networks"] = [*map(str, handoff.internet)]
+        # The link's addresses are no endpoints: a tunnel there would bypass the machine's table.
+        unused = [{"prefix": str(each.ip), "priority": UNUSABLE} for each in handoff.addresses]
+        settings["underlay"] = {"locator": unused}
     config = AgentFiles(Path(_SOURCE), settings, tomllib.loads(member.identity)).combine()
     files = {
         IDENTITY: member.identity,
@@ -81,6 +93,15 @@ def make_files(
         _check_certificate(credentials, keys.control[seat], config)
         files[TRUST] = credentials.write()
     return files
+
+
+def find_member(tenant: ListedTenant, seat: int) -> tuple[ListedMember, IdentityFile]:
+    """Return a tenant's member in a seat, with its identity. Raises ConfigError."""
+    members = [member for member in tenant.members if member.seat == seat]
+    if len(members) != 1:
+        raise ConfigError(f"{_SOURCE} is invalid: it has {len(members)} members in this seat")
+    # The servers choose no other settings.
+    return members[0], parse(members[0].identity.encode(), IdentityFile, _SOURCE)
 
 
 def _settings(identity: IdentityFile, domain: str, *, is_signed: bool) -> dict[str, Any]:

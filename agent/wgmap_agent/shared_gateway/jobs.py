@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from ipaddress import IPv4Address
 from typing import NamedTuple, TypeVar
 
@@ -14,6 +15,7 @@ from wgmap.wg.keys import PrivateKey
 from wgmap_agent.shared_gateway import files
 from wgmap_agent.shared_gateway.config import TenantsConfig
 from wgmap_agent.shared_gateway.core import Core, Job, Plan, Step, Version
+from wgmap_agent.shared_gateway.handoff import REFUSED, Handoff, Handoffs
 from wgmap_agent.shared_gateway.slots import Slots
 from wgmap_agent.shared_gateway.workers import RELEASE, Workers
 
@@ -28,21 +30,31 @@ class Planner(NamedTuple):
     config: TenantsConfig
     key: PrivateKey
     resolvers: tuple[IPv4Address, ...]
+    handoffs: Handoffs
 
     def plan(self, tenant: ListedTenant) -> Plan:
         """Return a tenant's files and their version, or why its entry in the list is unusable."""
+        seat = self.config.seat
         settings = self.resolvers, self.config.enforced_max_age_hours
         basis = f"{RELEASE}/{files.settings_digest(*settings)}"
+        # Until the tenant is found to match its entry, it keeps no hand-off that it has.
+        link = REFUSED if tenant.name in self.handoffs else ""
         try:
-            content = files.make_files(tenant, self.config.seat, self.key, *settings)
+            handoff = self._find_handoff(tenant) if link else None
+            link = handoff.digest if handoff else ""
+            content = files.make_files(tenant, seat, self.key, *settings, handoff)
             digests = files.digest(content), files.certified_digest(content)
         except ConfigError as error:
             refusal = str(error)
         except Exception as error:  # noqa: BLE001  # No tenant's entry may stop the others.
             refusal = f"its entry in the list cannot be read: {error!r}"
         else:
-            return Plan(Version(tenant.id, *digests, basis), content)
-        return Plan(Version(tenant.id, "", "", basis), {}, refusal)
+            return Plan(Version(tenant.id, *digests, basis, link), content, handoff=handoff)
+        return Plan(Version(tenant.id, "", "", basis, link), {}, refusal)
+
+    def _find_handoff(self, tenant: ListedTenant) -> Handoff | None:
+        _, identity = files.find_member(tenant, self.config.seat)
+        return self.handoffs.of(tenant.name, identity.agent.instance_id, tenant.signer)
 
 
 class JobRunner:
@@ -89,6 +101,8 @@ class JobRunner:
         if job.step in {Step.DISCONNECT, Step.EVICT}:
             await self._in_thread(self._slots.disconnect, job.slot)
             log.info(job.step.name.lower(), slot=job.slot)
+        elif job.step is Step.SET_ROLE:
+            await self._in_thread(partial(self._slots.set_role, job.slot, is_active=job.is_active))
         elif job.step is Step.REMOVE:
             if job.worker:
                 await self._workers.release(job.slot, job.worker)
@@ -101,7 +115,7 @@ class JobRunner:
             name = job.tenant.name
             log.info(job.step.name.lower(), tenant=name, slot=job.slot, worker=job.worker.name)
             if job.step is Step.CREATE:
-                await self._in_thread(self._slots.create, job.slot, job.worker)
+                await self._in_thread(self._slots.create, job.slot, job.worker, job.plan.handoff)
                 self._slots.mark(job.slot, job.plan.version._replace(digest=""))
             else:
                 await self._in_thread(self._slots.write, job.slot, job.plan.files)

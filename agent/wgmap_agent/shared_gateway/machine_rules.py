@@ -36,7 +36,13 @@ from wgmap.protocol.shared_gateways import LINK_NETWORK
 from wgmap_agent.host.firewall import connections
 from wgmap_agent.host.firewall.chains import COOKIE_BURST, COOKIE_HANDSHAKES, FIRST_PRIORITY
 from wgmap_agent.host.firewall.masquerade import EXIT_PORTS
-from wgmap_agent.shared_gateway.addresses import CONTROL_PORT, DATA_PORT, LINK_PREFIX, link_of
+from wgmap_agent.shared_gateway.addresses import (
+    CONTROL_PORT,
+    DATA_PORT,
+    HANDOFF_GROUP,
+    LINK_PREFIX,
+    link_of,
+)
 
 COUNTERS = "gateway_in", "gateway_out", "exit_in", "exit_out", "other_in", "other_out"
 UNANSWERED = "unanswered"  # the set of closed addresses to which a handshake's answer was dropped
@@ -176,12 +182,13 @@ def _isolation_chains() -> str:
             "isolate_sources",
             "prerouting",
             FIRST_PRIORITY,
+            f"iifgroup {HANDOFF_GROUP} drop",  # Broadcasts of a hand-off also reach the machine.
             f"iifname {_LINKS} meta mark set 0",  # A macvlan passes the tenant's own mark on.
             f"iifname {_LINKS} meta nfproto ipv6 drop",
             f"iifname {_LINKS} fib saddr . iif oif missing drop",
             f"iifname {_LINKS} ip saddr != {LINK_NETWORK} drop",
             f"iifname != {_LINKS} ip daddr {LINK_NETWORK} drop",
-            comment="Anti-spoofing on the links of tenants; no IPv6",
+            comment="Anti-spoofing on the links of tenants, no IPv6, and nothing from a hand-off",
         )
         + base_chain(
             "isolate_input",

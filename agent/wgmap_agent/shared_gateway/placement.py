@@ -1,7 +1,8 @@
 """Says which worker runs the tenant of a slot, and as which users. It does no I/O.
 
 Both follow from the slot, so there is no table of assignments. With 100 tenants per worker, slot
-107 is in the worker "100-199". A signed tenant in that slot has the worker "107" to itself.
+107 is in the worker "100-199". A tenant that is signed or has a hand-off has the worker "107" to
+itself.
 
 A worker's user namespace has the user 0 for its main thread, and two users for each slot. On the
 machine they are, counted from ``first_uid``::
@@ -56,8 +57,8 @@ class Worker(NamedTuple):
         return self.agent_id(slot) + 1
 
 
-def worker_of(slot: int, tenants_per_worker: int, *, is_signed: bool) -> Worker:
+def worker_of(slot: int, tenants_per_worker: int, *, is_alone: bool) -> Worker:
     """Return the worker that must run the tenant in a slot."""
-    size = 1 if is_signed else tenants_per_worker
+    size = 1 if is_alone else tenants_per_worker
     first = slot - slot % size
     return Worker(first, min(first + size, SLOTS) - 1)

@@ -20,21 +20,33 @@ import shutil
 import subprocess
 import threading
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from ipaddress import ip_interface
 from pathlib import Path
 
+from wgmap.addresses import IPAddress
 from wgmap.errors import ConflictError, WgmapError
 from wgmap.files import replace_file
-from wgmap.net import conntrack
+from wgmap.net import conntrack, neighbour_discovery
+from wgmap.net.errors import NetworkError
 from wgmap.wg.process import exists
 from wgmap_agent.host import forwarding
 from wgmap_agent.host.store import TRUST
-from wgmap_agent.shared_gateway import budget, capacity, neighbours, remains, syscalls
+from wgmap_agent.shared_gateway import (
+    budget,
+    capacity,
+    handoff_link,
+    iproute2,
+    neighbours,
+    remains,
+    syscalls,
+)
 from wgmap_agent.shared_gateway.addresses import TENANT_INTERFACE, link_of
 from wgmap_agent.shared_gateway.config import TenantsConfig
 from wgmap_agent.shared_gateway.core import Version
 from wgmap_agent.shared_gateway.files import Files
+from wgmap_agent.shared_gateway.handoff import Handoff
 from wgmap_agent.shared_gateway.launcher import Launcher
 from wgmap_agent.shared_gateway.messages import RESOLVERS, USERNS, WORKERS, worker_directory
 from wgmap_agent.shared_gateway.placement import Worker
@@ -49,9 +61,9 @@ from wgmap_agent.shared_gateway.sandbox import (
 from wgmap_agent.shared_gateway.units import UnitLauncher
 
 STATE_LIMITS = "size=16m,nr_inodes=256"
-IP_TIMEOUT_S = 30  # A tenant can fill its namespace with addresses, which ip then reads.
 UNSHARE_TIMEOUT_S = 30  # A worker can send SIGSTOP to any process in its user namespace.
 _VERSION = "version"  # the file that marks a slot as complete
+_HANDOFF = "handoff"  # the file with the addresses of its hand-off, if it has one
 _PUBLIC_FILES = RESOLVER_CONFIG, RESOLV_CONF  # All others are for the agent's user alone.
 
 
@@ -105,8 +117,8 @@ class Slots:
                 return Version(*words)
         return Version("", "")
 
-    def create(self, slot: int, worker: Worker) -> None:
-        """Make an empty slot's directory, namespace and link. ``mark`` completes it.
+    def create(self, slot: int, worker: Worker, handoff: Handoff | None = None) -> None:
+        """Make an empty slot's directory, namespace and links. ``mark`` completes it.
 
         After a change of ``tenants_per_worker``, it raises ConflictError until the slots of the
         former workers with the same user IDs have been removed.
@@ -131,10 +143,34 @@ class Slots:
         link = link_of(slot)
         # The slot's former tenant had the same address, and NAT would pass its connections on.
         conntrack.delete_from(link.tenant_address)
-        _ip(link.machine_commands(self._netns(slot).name))
+        iproute2.ip(link.machine_commands(self._netns(slot).name))
         with _entered(self._netns(slot)):
-            _ip(link.tenant_commands())
+            iproute2.ip(link.tenant_commands())
             forwarding.enable({4, 6} if Path("/proc/sys/net/ipv6").exists() else {4}, None)
+        if handoff is not None:
+            self._hand_off(slot, handoff)
+
+    def _hand_off(self, slot: int, handoff: Handoff) -> None:
+        handoff_link.seal(handoff.interface)
+        # A failover must not wait until a restarted supervisor has planned this slot.
+        addresses = " ".join(map(str, handoff.addresses))
+        replace_file(self.directory(slot) / _HANDOFF, addresses.encode(), is_durable=False)
+        handoff_link.attach(handoff.interface, self._netns(slot).name)
+        with _entered(self._netns(slot)):
+            handoff_link.configure(handoff)
+
+    def set_role(self, slot: int, *, is_active: bool) -> None:
+        """Add and announce the addresses of a slot's hand-off, or delete them."""
+        addresses = (self.directory(slot) / _HANDOFF).read_text().split()
+        with _entered(self._netns(slot)):
+            handoff_link.set_role(map(ip_interface, addresses), is_active=is_active)
+
+    def is_answering(self, slot: int, hop: IPAddress) -> bool:
+        """Return whether a router answers ARP or neighbour discovery on a slot's hand-off."""
+        with suppress(NetworkError, OSError), _entered(self._netns(slot)):  # The link is down.
+            own = handoff_link.read_hardware_address()
+            return neighbour_discovery.is_answering(handoff_link.INDEX, own, hop)
+        return False
 
     def write(self, slot: int, files: Files) -> None:
         """Replace a slot's files, except its credentials, which only its agent renews."""
@@ -156,9 +192,12 @@ class Slots:
         return False
 
     def disconnect(self, slot: int) -> None:
-        """Delete a slot's link, if it exists. That ends all traffic of its tenant."""
+        """Delete a slot's links, if they exist. That ends all traffic of its tenant."""
         if exists(link_of(slot).name):
-            _ip([f"link delete {link_of(slot).name}"])
+            iproute2.ip([f"link delete {link_of(slot).name}"])
+        if self._has_namespace(slot):
+            with _entered(self._netns(slot)):
+                handoff_link.delete()
 
     def remove(self, slots: Collection[int]) -> None:
         """Remove the processes, namespaces and files of disconnected slots, in whatever state.
@@ -224,7 +263,7 @@ class Slots:
             kill_members(networks, users)
 
     def _mark_namespace(self, slot: int) -> None:
-        if os.path.ismount(self._netns(slot).resolve()):
+        if self._has_namespace(slot):
             with self._netns(slot).open("rb") as namespace:
                 remains.mark(namespace.fileno(), slot)
 
@@ -237,8 +276,11 @@ class Slots:
     def _netns(self, slot: int) -> Path:
         return NETNS_ROOT / f"{self._config.netns_prefix}{slot}"
 
+    def _has_namespace(self, slot: int) -> bool:
+        return os.path.ismount(self._netns(slot).resolve())
+
     def _has_interface(self, slot: int) -> bool:
-        if not os.path.ismount(self._netns(slot).resolve()):
+        if not self._has_namespace(slot):
             return False
         with _entered(self._netns(slot)):
             return exists(TENANT_INTERFACE)
@@ -344,14 +386,3 @@ def _entered(netns: Path) -> Iterator[None]:
             yield
         finally:
             syscalls.setns(home.fileno(), syscalls.CLONE_NEWNET)
-
-
-def _ip(commands: Iterable[str]) -> str:
-    argv = "timeout", "--verbose", str(IP_TIMEOUT_S), "ip", "-batch", "-"
-    script = "".join(f"{command}\n" for command in commands)
-    result = subprocess.run(  # noqa: S603
-        argv, input=script, capture_output=True, text=True, errors="replace", check=False
-    )
-    if result.returncode:
-        raise WgmapError(f"ip: {' '.join(result.stderr.split())}, in: {script.splitlines()}")
-    return result.stdout

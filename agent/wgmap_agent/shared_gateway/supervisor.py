@@ -33,10 +33,18 @@ from wgmap.files import replace_file
 from wgmap.net.errors import named_errors
 from wgmap.protocol.shared_gateways import SeatReport
 from wgmap.wg import keyfile
-from wgmap_agent.shared_gateway import floating, link_events, neighbours, status, unanswered
+from wgmap_agent.shared_gateway import (
+    floating,
+    handoff_link,
+    link_events,
+    neighbours,
+    status,
+    unanswered,
+)
 from wgmap_agent.shared_gateway.api import Api
 from wgmap_agent.shared_gateway.config import TenantsConfig
 from wgmap_agent.shared_gateway.core import Core, Installed
+from wgmap_agent.shared_gateway.handoff import Handoffs
 from wgmap_agent.shared_gateway.hosted import Health
 from wgmap_agent.shared_gateway.jobs import JobRunner, Planner
 from wgmap_agent.shared_gateway.list_copy import ListCopy
@@ -51,7 +59,7 @@ from wgmap_agent.shared_gateway.workers import Workers
 
 INTERVAL_S = 1.0
 SURVEY_S = 10.0  # between two looks at the machine's addresses
-DUTY_THREADS = 6  # one for each duty that can block
+DUTY_THREADS = 7  # one for each duty that can block
 LAUNCHER_THREADS = 16  # for starting and stopping workers
 # After each system call, the event loop waits this long for a busy thread to give up Python's lock.
 # A failover takes eight calls for each worker, and the default is 5 ms.
@@ -111,7 +119,9 @@ class Supervisor:
         self._report_api = Api(config, self._key.public)
         self._list = ListCopy(config.directory)
         self._slots = Slots(config)
-        self._core = Core(config.tenants_per_worker, cores=len(os.sched_getaffinity(0)))
+        self._handoffs = Handoffs(config.handoff)
+        cores = len(os.sched_getaffinity(0))
+        self._core = Core(config.tenants_per_worker, cores=cores, handed_off=self._handoffs.valid)
         self._workers = Workers(config.directory, make_launcher(config), self._on_health)
         self._jobs = JobRunner(self._core, self._slots, self._workers, self._wake)
         self._usage = GatewayUsage()
@@ -180,6 +190,7 @@ class Supervisor:
             self._repeat("rules", self._update_rules, due=self._rules_due),
             self._repeat("slots", self._begin_jobs, due=self._jobs_due),
             self._repeat("links", partial(link_events.follow, self._on_deleted_link)),
+            self._repeat("hand-offs", partial(self._in_thread, self._seal_handoffs), SURVEY_S),
             self._repeat("neighbours", self._limit_neighbours),
             self._repeat("dropped answers", self._log_unanswered_clients, SURVEY_S),
             self._repeat("dropped connections", self._read_quota_notes),
@@ -293,7 +304,7 @@ class Supervisor:
             self._table_runner.machine = machine
             self._rules_due.set()
         if former is None or former.resolvers != machine.resolvers:
-            self._jobs.planner = Planner(self._config, self._key, machine.resolvers)
+            self._jobs.planner = Planner(self._config, self._key, machine.resolvers, self._handoffs)
             self._core.on_settings(now())
             self._wake()
 
@@ -320,6 +331,12 @@ class Supervisor:
     def _on_deleted_link(self, slot: int) -> None:
         self._core.on_suspicion(now(), slot)
         self._wake()
+
+    def _seal_handoffs(self) -> None:
+        """Keep the machine from hearing any hand-off, also one whose tenant is not served."""
+        for handoff in self._handoffs.valid.values():
+            with suppress(WgmapError):  # Its tenant's status has the reason.
+                handoff_link.seal(handoff.interface)
 
     async def _limit_neighbours(self) -> None:
         """Have all slots inspected if some may exceed their ARP/ND quota by far.

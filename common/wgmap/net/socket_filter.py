@@ -25,6 +25,7 @@ class Label(NamedTuple):
 Program: TypeAlias = Sequence[Instruction | Label]
 
 LOAD_WORD = 0x20  # BPF_LD | BPF_W | BPF_ABS
+LOAD_HALF_WORD = 0x28  # BPF_LD | BPF_H | BPF_ABS
 LOAD_BYTE = 0x30  # BPF_LD | BPF_B | BPF_ABS
 SHIFT_RIGHT = 0x74  # BPF_ALU | BPF_RSH | BPF_K
 IF_EQUAL = 0x15  # BPF_JMP | BPF_JEQ | BPF_K
@@ -32,6 +33,7 @@ IF_AT_LEAST = 0x35  # BPF_JMP | BPF_JGE | BPF_K
 IF_ANY_BIT = 0x45  # BPF_JMP | BPF_JSET | BPF_K
 RETURN = 0x06  # BPF_RET | BPF_K: the value is the number of bytes to keep
 PACKET_MARK = 0xFFFFF014  # SKF_AD_OFF + SKF_AD_MARK
+HAS_OFFLOADED_VLAN_TAG = 0xFFFFF030  # SKF_AD_OFF + SKF_AD_VLAN_TAG_PRESENT
 RANDOM_WORD = 0xFFFFF038  # SKF_AD_OFF + SKF_AD_RANDOM
 _WHOLE_PACKET = 0xFFFFFFFF
 ACCEPT = (Instruction(RETURN, _WHOLE_PACKET),)
@@ -69,6 +71,12 @@ def encode_program(program: Program) -> bytes:
         jump_if_false = _distance(position, if_false, positions)
         encoded.append(_INSTRUCTION.pack(code, jump_if_true, jump_if_false, value))
     return b"".join(encoded)
+
+
+def as_bytecode(program: Program) -> str:
+    """Return a program as the argument ``bytecode`` of tc-bpf(8). Raises ValueError."""
+    instructions = list(_INSTRUCTION.iter_unpack(encode_program(program)))
+    return ",".join([str(len(instructions)), *(" ".join(map(str, each)) for each in instructions)])
 
 
 def _distance(position: int, label: str | None, positions: dict[str, int]) -> int:

@@ -18,10 +18,11 @@ def tenant(slot: int, name: str = "", domain: str = "wgmap", signer: bytes = b""
     return ListedTenant(name, name, slot, "", "", False, (), domain, (), signer)
 
 
-def plan_of(listed: ListedTenant, basis: str = "now") -> Plan:
+def plan_of(listed: ListedTenant, basis: str = "now", link: str = "") -> Plan:
+    """Return a tenant's plan. ``link`` stands for the digest of its hand-off."""
     if listed.domain == REFUSED:
-        return Plan(Version(listed.id, "", "", basis), {}, "its entry is unusable")
-    return Plan(Version(listed.id, listed.domain, listed.signer.hex(), basis), {})
+        return Plan(Version(listed.id, "", "", basis, link), {}, "its entry is unusable")
+    return Plan(Version(listed.id, listed.domain, listed.signer.hex(), basis, link), {})
 
 
 def installed(count: int, tenants_per_worker: int | None = 100) -> dict[int, Installed]:
@@ -29,7 +30,7 @@ def installed(count: int, tenants_per_worker: int | None = 100) -> dict[int, Ins
     return {
         slot: Installed(
             plan_of(tenant(slot)).version,
-            worker_of(slot, tenants_per_worker, is_signed=False) if tenants_per_worker else None,
+            worker_of(slot, tenants_per_worker, is_alone=False) if tenants_per_worker else None,
         )
         for slot in range(count)
     }
@@ -43,13 +44,20 @@ class GatewayMachine:
         held: The jobs that have not ended. ``release`` ends them.
         serving: The slots whose agents run, with a link.
         rules: The ID of each slot's tenant in the machine's table.
+        addressed: The slots whose hand-offs have their addresses.
     """
 
     def __init__(
-        self, slots: Mapping[int, Installed] | None = None, tenants_per_worker: int = 100
+        self,
+        slots: Mapping[int, Installed] | None = None,
+        tenants_per_worker: int = 100,
+        handoffs: Mapping[str, str] | None = None,
     ) -> None:
+        """Start a supervisor. ``handoffs`` has the digest of each, by the tenant's name."""
         self.now = 0.0
-        self.core = Core(tenants_per_worker, cores=CORES)
+        self._handoffs = handoffs or {}
+        self.addressed: set[int] = set()
+        self.core = Core(tenants_per_worker, cores=CORES, handed_off=self._handoffs)
         self.overview = Overview(self.core, "edge", 1)
         self.slots = dict(slots or {})
         self.links = set(self.slots)
@@ -128,7 +136,8 @@ class GatewayMachine:
     def _end(self, job: Job) -> None:
         if job.step is Step.PLAN:
             assert job.tenant is not None
-            self.core.on_plan(self.now, job, plan_of(job.tenant))
+            link = self._handoffs.get(job.tenant.name, "")
+            self.core.on_plan(self.now, job, plan_of(job.tenant, link=link))
         elif job.step is Step.INSPECT:
             self.core.on_inspection(self.now, job, is_sound=job.slot not in self.damaged)
         elif self.fails(job):
@@ -143,7 +152,12 @@ class GatewayMachine:
         if job.step in {Step.DISCONNECT, Step.EVICT}:
             self.links.discard(job.slot)
             self.serving.discard(job.slot)
+            self.addressed.discard(job.slot)
             self.fewest_serving = min(self.fewest_serving, len(self.serving))
+        elif job.step is Step.SET_ROLE:
+            assert job.slot in self.links
+            assert self.slots[job.slot].version.handoff
+            (self.addressed.add if job.is_active else self.addressed.discard)(job.slot)
         elif job.step is Step.REMOVE:
             assert job.slot not in self.links
             self.damaged.discard(job.slot)

@@ -10,12 +10,14 @@ import pytest
 from msgspec.structs import replace
 
 from wgmap.errors import ConfigError
+from wgmap.identifiers import TenantId
 from wgmap.protocol import trust
 from wgmap.protocol.shared_gateways import ListedMember, ListedTenant, derive_keys
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.shared_gateway import files, jobs, sandbox, workers
 from wgmap_agent.shared_gateway.config import TenantsConfig
-from wgmap_agent.shared_gateway.core import Version
+from wgmap_agent.shared_gateway.core import Plan, Version
+from wgmap_agent.shared_gateway.handoff import REFUSED, Handoffs
 from wgmap_agent.shared_gateway.slots import Slots
 
 KEY = PrivateKey.generate()
@@ -69,7 +71,7 @@ def test_the_machines_enforced_max_age_is_written_to_each_tenants_configuration(
 def test_the_version_of_a_refused_tenant_changes_with_the_machines_enforced_max_age() -> None:
     def version(max_age_hours: float | None) -> Version:
         config = Mock(seat=2, enforced_max_age_hours=max_age_hours)
-        plan = jobs.Planner(config, PrivateKey.generate(), ()).plan(listed())
+        plan = jobs.Planner(config, PrivateKey.generate(), (), Handoffs({})).plan(listed())
         assert plan.refusal == "its keys do not follow from this machine's key"
         return plan.version
 
@@ -114,7 +116,7 @@ def test_a_correctly_signed_certificate_with_an_invalid_field_is_rejected(
 
 def test_any_error_in_an_entry_refuses_only_its_tenant(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(files, "make_files", Mock(side_effect=KeyError("\033")))
-    plan = jobs.Planner(Mock(), KEY, ()).plan(listed())
+    plan = jobs.Planner(Mock(), KEY, (), Handoffs({})).plan(listed())
     assert "KeyError" in plan.refusal
     assert plan.refusal.isprintable()
     assert plan.files == {}
@@ -126,7 +128,7 @@ def test_new_settings_change_the_digest_and_a_new_release_the_basis(
     before = files.digest(make())
     assert files.digest(make()) == before
     assert files.digest(make(domain="corp")) != before
-    planner = jobs.Planner(Mock(seat=2, enforced_max_age_hours=None), KEY, ())
+    planner = jobs.Planner(Mock(seat=2, enforced_max_age_hours=None), KEY, (), Handoffs({}))
     version = planner.plan(listed()).version
     assert version.digest == before
     monkeypatch.setattr(jobs, "RELEASE", "99")
@@ -166,3 +168,70 @@ def test_a_slot_gets_its_credentials_only_once(
     sandbox._link_files()
     assert (tmp_path / "0/agent.toml").read_text() == "old"
     assert (tmp_path / "0/state/trust.key").read_text() == "new"
+
+
+ENTRY = {
+    "instance_id": 7,
+    "interface": "bond0.100",
+    "addresses": ["172.20.1.2/30"],
+    "next_hops": ["172.20.1.1"],
+    "routes": ["172.20.0.0/16"],
+}
+
+
+def plan_with(entries: dict[str, object], tenant: ListedTenant | None = None) -> Plan:
+    planner = jobs.Planner(Mock(seat=2, enforced_max_age_hours=None), KEY, (), Handoffs(entries))
+    return planner.plan(tenant or listed())
+
+
+def test_a_hand_off_offers_its_routes_and_registers_none_of_its_addresses() -> None:
+    plan = plan_with({"acme": ENTRY | {"internet": ["10.66.0.0/16"]}})
+    settings = tomllib.loads(plan.files["agent.toml"])
+    assert settings["agent"]["routes"] == ["172.20.0.0/16"]
+    assert settings["gateway"]["routed_networks"] == ["10.66.0.0/16"]
+    assert settings["underlay"]["locator"] == [{"prefix": "172.20.1.2", "priority": 255}]
+    assert plan.version.handoff not in {"", plan_with({"acme": ENTRY}).version.handoff}
+
+
+@pytest.mark.parametrize(
+    ("change", "reason"),
+    [
+        ({"instance_id": 8}, "the tenant of this name has 7"),
+        ({"signer": str(KEY.public)}, "with another key, or none"),
+        ({"colour": "red"}, "colour: unknown key"),
+        ({"interface": "wgmap-t3-in"}, "wgmap's own"),
+        ({"interface": "a\nlink del eth0"}, "interface: must match"),
+        ({"addresses": ["172.20.1.2"]}, "is not ADDRESS/LENGTH"),
+        ({"next_hops": ["172.20.1.5"]}, "no neighbour of 172.20.1.2/30"),
+        ({"next_hops": ["2001:db8::1"]}, "one next hop for each IP version"),
+        ({"routes": ["fd20::/64"]}, "needs an IPv6 address"),
+        ({"routes": ["198.0.0.0/8"]}, "which the machine uses"),
+        ({"internet": ["0.0.0.0/0"]}, "list the tenant's own networks"),
+    ],
+)
+def test_a_wrong_hand_off_refuses_its_tenant_and_no_other(
+    change: dict[str, object], reason: str
+) -> None:
+    entries: dict[str, object] = {"acme": ENTRY | change}
+    plan = plan_with(entries)
+    assert reason in plan.refusal
+    assert (plan.handoff, plan.version.handoff) == (None, REFUSED)
+    assert plan_with(entries, replace(listed(), name="other")) == plan_with({})
+
+
+def test_a_signed_tenant_gets_a_hand_off_only_with_the_signer_in_the_file() -> None:
+    signer = bytes(KEY.public)
+    with pytest.raises(ConfigError, match="signer: is required"):
+        Handoffs({"acme": ENTRY}).of("acme", TenantId(7), signer)
+    handoffs = Handoffs({"acme": ENTRY | {"signer": str(KEY.public)}})
+    assert handoffs.of("acme", TenantId(7), signer) is not None
+    with pytest.raises(ConfigError, match="another key"):
+        handoffs.of("acme", TenantId(7), bytes(THROWAWAY.public))
+
+
+def test_an_interface_that_two_entries_name_goes_to_neither() -> None:
+    handoffs = Handoffs({"a": ENTRY, "b": ENTRY, "c": ENTRY | {"interface": "bond0.3"}, "d": 1})
+    assert list(handoffs.valid) == ["c"]
+    assert sorted(handoffs.errors) == ["a", "b", "d"]
+    with pytest.raises(ConfigError, match=r"the file: handoff\.d: "):
+        handoffs.check("the file")

@@ -11,7 +11,7 @@ from wgmap_agent.shared_gateway.placement import Worker, worker_of
 @pytest.mark.parametrize("size", [1, 2, 7, 100])
 def test_no_two_workers_share_a_user_and_all_are_in_the_documented_range(size: int) -> None:
     workers = {
-        worker_of(slot, size, is_signed=is_signed)
+        worker_of(slot, size, is_alone=is_signed)
         for slot in range(SLOTS)
         for is_signed in (False, True)
     }
@@ -23,11 +23,11 @@ def test_no_two_workers_share_a_user_and_all_are_in_the_documented_range(size: i
 
 
 def test_each_program_has_a_user_of_its_own_in_the_workers_range() -> None:
-    worker = worker_of(107, 100, is_signed=False)
+    worker = worker_of(107, 100, is_alone=False)
     users = [0, *map(worker.agent_id, worker.slots), *map(worker.resolver_id, worker.slots)]
     assert worker.name == "100-199"
     assert sorted(users) == list(range(len(worker.machine_ids(0))))
 
 
 def test_a_signed_tenant_is_alone() -> None:
-    assert list(worker_of(107, 100, is_signed=True).slots) == [107]
+    assert list(worker_of(107, 100, is_alone=True).slots) == [107]

@@ -89,7 +89,7 @@ async def bed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[
     }.items():
         monkeypatch.setattr(supervisor, name, value)
     monkeypatch.setattr(table_runner, "forwarding", Mock())
-    config = Mock(directory=tmp_path, gateway="edge", seat=1, tenants_per_worker=100)
+    config = Mock(directory=tmp_path, gateway="edge", seat=1, tenants_per_worker=100, handoff={})
     running = supervisor.Supervisor(config, bed.table)
     monkeypatch.setattr(running._neighbours, "is_suspicious", lambda *_: False)
     task = asyncio.create_task(running.run())
@@ -141,7 +141,8 @@ async def test_waiting_removals_share_a_batch_and_one_failure_spares_the_others(
     core = Mock(max_threads=1)
     runner = jobs.JobRunner(core, Mock(remove=remove), Mock(), Mock())
     for slots in (range(4), range(4, 8)):
-        await asyncio.gather(*(runner.run(Job(Step.REMOVE, each, *[None] * 3)) for each in slots))
+        removals = (Job(Step.REMOVE, each, None, None, None) for each in slots)
+        await asyncio.gather(*map(runner.run, removals))
     assert batches == [{0}, {1, 2, 3}, {1}, {2}, {3}, {4}, {5, 6, 7}]
     assert [each.args[1].slot for each in core.on_failure.call_args_list] == [2]
     assert core.on_done.call_count == 7

@@ -1,0 +1,171 @@
+"""A tenant's *hand-off*: a link from its namespace to a router of the operator (ADR 48).
+
+Only the machine's own file ties a link to a tenant, in a table ``[handoff.TENANT]``. An entry that
+is invalid, or is meant for another tenant of that name, stops only its own tenant.
+
+Both machines have the link and its routes, and only the active one has the addresses. To the
+tenant's agent, the routes are an ordinary LAN of its group. This module does no I/O;
+``handoff_link`` does.
+"""
+
+import hashlib
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from ipaddress import ip_network
+from typing import Any, Self
+
+from pydantic import Field, ValidationError, model_validator
+
+from wgmap.addresses import IPAddress
+from wgmap.config import (
+    AddressField,
+    DocumentedSection,
+    InterfaceAddressField,
+    InterfaceField,
+    KeyField,
+    NetworkField,
+    describe_validation_error,
+)
+from wgmap.errors import ConfigError
+from wgmap.identifiers import TenantId
+from wgmap.protocol.assignments import MAX_ROUTES
+from wgmap.protocol.shared_gateways import LINK_NETWORK
+from wgmap_agent.config import MAX_ROUTED_NETWORKS, RouteField
+from wgmap_agent.core.prefixes import overlaps
+from wgmap_agent.shared_gateway.addresses import LINK_PREFIX
+
+INTERFACE = "handoff"  # in the tenant's namespace
+REFUSED = "refused"  # in place of a digest, if a tenant has an entry that it may not use
+_TABLE = 100  # of the way to the Internet
+_PRIORITY = 5000  # of the first policy rule, after those of the agent
+_LAST_RESORT = 1 << 20  # a metric
+# Linux deletes an interface's IPv4 routes with its last address. No packet gets this one.
+_ANCHOR = "127.0.0.2/32 scope host"
+
+
+class Handoff(DocumentedSection):
+    """``[handoff.TENANT]``: a link from the tenant of that name to your own router."""
+
+    instance_id: TenantId = Field(strict=True, ge=0, lt=1 << 32)
+    """The tenant's instance ID, as in `wgmap tenant show`. A later tenant of the same name does
+    not get the link."""
+    signer: KeyField | None = None
+    """Public signing key of a signed tenant, as `wgmap trust init` prints it; absent: the tenant
+    is not signed."""
+    interface: InterfaceField
+    """Interface of this machine that leads to the router, such as a VLAN. It must have no address,
+    and serve nothing else."""
+    addresses: tuple[InterfaceAddressField, ...] = Field(min_length=1, max_length=2)
+    """The active machine's address on that link, as ADDRESS/LENGTH; one for each IP version."""
+    next_hops: tuple[AddressField, ...] = Field(min_length=1, max_length=2)
+    """The router's address on that link; one for each IP version."""
+    routes: tuple[RouteField, ...] = Field(min_length=1, max_length=MAX_ROUTES)
+    """Networks behind the router. The tenant reaches those that you approve with `wgmap group set
+    --route`."""
+    internet: tuple[NetworkField, ...] = Field(default=(), max_length=MAX_ROUTED_NETWORKS)
+    """Networks of the tenant whose Internet traffic goes to the router, without NAT. **Unless the
+    tenant has a policy, the Internet can open connections to the devices in them.**"""
+
+    @model_validator(mode="after")
+    def _check(self) -> Self:
+        if self.interface.startswith(LINK_PREFIX):
+            raise ValueError(f"interface: names that begin with {LINK_PREFIX} are wgmap's own")
+        links = {each.version: each for each in self.addresses}
+        versions = sorted(hop.version for hop in self.next_hops)
+        if len(links) < len(self.addresses) or versions != sorted(links):
+            raise ValueError("give one address and one next hop for each IP version")
+        for hop in self.next_hops:
+            if hop not in links[hop.version].network or hop == links[hop.version].ip:
+                raise ValueError(f"next_hops: {hop} is no neighbour of {links[hop.version]}")
+        for network in (*self.routes, *self.internet, *(each.network for each in self.addresses)):
+            if network.version not in links:
+                raise ValueError(f"{network} needs an IPv{network.version} address and next hop")
+            if not network.prefixlen:
+                raise ValueError(f"for {network}, list the tenant's own networks in internet")
+            if overlaps(network, [ip_network(LINK_NETWORK)]):
+                raise ValueError(f"{network} overlaps {LINK_NETWORK}, which the machine uses")
+        return self
+
+    @property
+    def digest(self) -> str:
+        """A value that changes with any setting."""
+        return hashlib.sha256(repr(self.model_dump(exclude_defaults=True)).encode()).hexdigest()
+
+    def route_commands(self, hop: IPAddress) -> Iterator[str]:
+        """Yield the ``ip -batch`` lines that route one IP version, in the tenant's namespace."""
+        via = f"via {hop} dev {INTERFACE} onlink"  # The standby has no address on the link.
+        if hop.version == 4:
+            yield f"address add {_ANCHOR} dev {INTERFACE}"
+        yield from (
+            f"route add {each} {via}" for each in self.routes if each.version == hop.version
+        )
+        sources = [each for each in self.internet if each.version == hop.version]
+        if not sources:
+            return
+        yield f"route add default {via} table {_TABLE}"
+        # If the link vanishes, nothing may fall back to the machine's NAT.
+        yield f"route add unreachable default table {_TABLE} metric {_LAST_RESORT}"
+        yield f"rule add priority {_PRIORITY} lookup main suppress_prefixlength 0"
+        yield from (
+            f"rule add priority {_PRIORITY + 1} from {own} table {_TABLE}" for own in sources
+        )
+        # Our ICMP errors must reach the Internet's senders, but the tunnels stay with the machine.
+        if hop.version == 4:
+            yield f"rule add priority {_PRIORITY + 2} iif lo ipproto icmp table {_TABLE}"
+        else:  # The agent offers its exit in IPv6 only if it has a route of its own.
+            yield f"rule add priority {_PRIORITY + 2} iif lo ipproto udp unreachable"
+            yield f"rule add priority {_PRIORITY + 3} iif lo table {_TABLE}"
+
+
+class Handoffs:
+    """The entries of a machine's file, each of which is validated alone.
+
+    Attributes:
+        valid: The valid entries, by the tenant's name.
+        errors: What is wrong with each of the others, likewise.
+    """
+
+    def __init__(self, entries: Mapping[str, Any]) -> None:
+        parsed: dict[str, Handoff] = {}
+        self.errors: dict[str, str] = {}
+        for name, entry in entries.items():
+            try:
+                parsed[name] = Handoff.model_validate(entry)
+            except ValidationError as error:
+                reason = describe_validation_error(error, "")
+                self.errors[name] = reason.removeprefix(": ")
+        uses = Counter(handoff.interface for handoff in parsed.values())
+        for name, handoff in parsed.items():
+            if uses[handoff.interface] > 1:
+                self.errors[name] = f"interface: another entry names {handoff.interface} too"
+        self.valid = {name: each for name, each in parsed.items() if name not in self.errors}
+
+    def __contains__(self, name: str) -> bool:
+        """Return whether the file has an entry of that name, valid or not."""
+        return name in self.valid or name in self.errors
+
+    def check(self, source: str) -> None:
+        """Raise ConfigError for the first invalid entry. ``source`` names the file."""
+        for name, reason in self.errors.items():
+            raise ConfigError(f"{source}: handoff.{name}: {reason}")
+
+    def of(self, name: str, instance_id: TenantId, signer: bytes) -> Handoff | None:
+        """Return a tenant's hand-off, if it has an entry. Raises ConfigError if it may not use it.
+
+        All arguments are the servers' word, but only the holder of ``signer`` can use a tenant that
+        is listed with it: see ``derive_certified_keys``.
+        """
+        handoff = self.valid.get(name)
+        if handoff is None:
+            reason = self.errors.get(name, "")
+        elif handoff.instance_id != instance_id:
+            reason = f"instance_id: the tenant of this name has {instance_id}"
+        elif signer and handoff.signer is None:
+            reason = "signer: is required, because the tenant is signed"
+        elif bytes(handoff.signer or b"") != signer:
+            reason = "signer: the servers list the tenant with another key, or none"
+        else:
+            reason = ""
+        if reason:
+            raise ConfigError(f"its hand-off in tenants.toml: {reason}")
+        return handoff
