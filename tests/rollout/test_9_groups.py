@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from rollout.fleet import SPARE, Fleet, eid
+from rollout.fleet import FIRST_SERVER, SPARE, Fleet, eid
 from rollout.site import NETWORK, Site
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(1800)]
@@ -17,6 +17,7 @@ ADDRESS = f"{NETWORK}.100"
 MEMBERS = ("a2", "a3")
 RESOLVER = "10.66.128.1"
 UNITS = "wgmap-agent-vrrp wgmap-agent-dns"
+WEB = "203.0.113.7"
 ASK = (  # dnsmasq answers, but resolves no peer name for a host.
     "import dns.message, dns.query;"
     " query = dns.message.make_query('a1.wgmap', 'A');"
@@ -65,6 +66,26 @@ def test_a_device_connects_to_a_deployed_group(fleet: Fleet) -> None:
 def test_a_second_deployment_changes_nothing(fleet: Fleet) -> None:
     assert not any(fleet.play("agents").changed.values())
     check_device(fleet)
+
+
+def test_a_routed_network_from_the_inventory_opens_a_device_to_the_internet(fleet: Fleet) -> None:
+    phone = "10.66.128.2"
+    ping = f"ping -nc1 -W2 -Mdo -s1372 {phone}"
+    fleet.on("ms1", f"ip route add {phone} via {ADDRESS}")
+    # The phone's own routes are a split tunnel, and ms1 stands for the Internet.
+    fleet.on("ms1", f"ip address add {WEB} dev lo")
+    fleet.on(SPARE, f"wg set phone peer $(wg show phone peers) allowed-ips 10.66.0.0/16,{WEB}")
+    fleet.on(SPARE, f"ip route add {WEB} dev phone && ip link set phone mtu 1400")
+    for name in MEMBERS:
+        fleet.on(name, f"ip route replace default via {NETWORK}.{FIRST_SERVER}")
+    assert "1 received" not in fleet.on("ms1", f"ping -nc1 -W2 -I {WEB} {phone}", check=False)
+    fleet.variables |= {
+        "agent_group_exit": True,
+        "agent_group_routed_networks": ["10.66.128.0/18"],
+        "agent_group_mtu": 1400,
+    }
+    fleet.play("agents")
+    fleet.until(lambda: fleet.on("ms1", f"{ping} -I {WEB}"), "the Internet reaches the device")
 
 
 def test_the_floating_address_fails_over_when_the_holders_agent_stops(fleet: Fleet) -> None:

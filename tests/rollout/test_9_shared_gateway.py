@@ -114,6 +114,32 @@ def test_gateway_machines_learn_of_a_tenant_when_only_a_replaced_server_is_up(
             fleet.on(name, OPEN_API)
 
 
+def test_a_hand_off_from_the_inventory_leads_a_tenant_without_devices_to_its_router(
+    fleet: GatewayFleet,
+) -> None:
+    fleet.on("ms1", "wgmap tenant add cove --overlay 10.66.0.0/16 --overlay 172.20.0.0/16")
+    vxlan = "ip link add vx100 up type vxlan id 100 group 239.1.1.1 dev eth0 dstport 4789"
+    for name in (*SEATS, "ms1"):
+        fleet.on(name, vxlan)
+    fleet.on("ms1", "ip address add 172.20.1.1/30 dev vx100")
+    link = {"interface": "vx100", "addresses": ["172.20.1.2/30"], "next_hops": ["172.20.1.1"]}
+    cove = link | {"instance_id": 3, "routes": ["172.20.0.0/16"]}
+    handoffs = {"cove": cove, "gone": cove | {"interface": "vx200"}}
+    fleet.variables |= {"shared_gateway_handoffs": handoffs, "shared_gateway_trunks": ["eth0"]}
+    assert "gone: " in fleet.play("shared_gateways").output
+
+    def handoff() -> object:
+        return json.loads(fleet.on("ms1", "wgmap --json tenant show cove"))["handoff"]
+
+    working = {"routes": cove["routes"], "unapproved": [], "unoffered": []}
+    fleet.until(lambda: handoff() == working, "the routes are approved")
+    fleet.until(lambda: fleet.on("ms1", "ping -nc1 -W2 172.20.1.2"), "the link answers")
+    fleet.until(lambda: all(fleet.problems(name) == [""] * 3 for name in SEATS), "all are served")
+    for name in SEATS:
+        assert "cove: the router answers" in fleet.on(name, "wgmap-agent doctor", check=False)
+    assert not any(fleet.play("shared_gateways").changed.values())
+
+
 def test_a_revoked_gateway_token_is_reissued_only_with_overwrite(fleet: GatewayFleet) -> None:
     fleet.on("ms1", f"wgmap token revoke {tokens(fleet)[SEATS['a3']]}")
     fleet.on("a3", "rm /etc/wgmap/tenants.token")  # An attacker could pose as a new machine.

@@ -44,6 +44,7 @@ GROUP_NEEDS = {
     "agent_group_key_file": "agent_group_address",
     "agent_group_interface": "agent_group_address",
     "agent_group_lans": "agent_group_interface",
+    "agent_group_routed_networks": "agent_group_exit",
 }
 PREFIX_FORM = "a prefix (ADDRESS/LENGTH without host bits)"
 
@@ -63,7 +64,7 @@ def wrong_settings(settings: dict[str, Any]) -> list[str]:
     if not problems and overlay:
         problems += [
             f"{name}: {prefix} is outside of agent_overlay ({', '.join(overlay)})"
-            for name in ("agent_prefixes", "agent_group_prefixes")
+            for name in ("agent_prefixes", "agent_group_prefixes", "agent_group_routed_networks")
             for prefix in settings.get(name, ())
             if not _is_inside(prefix, overlay)
         ]
@@ -197,6 +198,7 @@ CHECKS: dict[str, Callable[[Any], str | None]] = {
     "agent_local_networks": _prefixes,
     "agent_policy": _optional_file,
     "agent_group_prefixes": _prefixes,
+    "agent_group_routed_networks": _prefixes,
     "agent_group_address": _unless_empty(_address),
     "agent_group_key_file": _unless_empty(_key_file),
     "agent_group_lans": _lans,

@@ -67,6 +67,11 @@ agent_connections_per_prefix: 4096
 # Public IPv4 prefixes of CGNATs, behind which many devices share an address.
 agent_group_carrier_nats: []
 
+# Networks of devices that the group, as an exit, routes without NAT. The Internet can reach them.
+agent_group_routed_networks: []
+# The MTU of the interface for devices. If 0, the release's default.
+agent_group_mtu: 0
+
 agent_tun_mtu: 1420
 agent_control_port: 51823
 agent_data_port: 51820

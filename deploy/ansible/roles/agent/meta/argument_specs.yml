@@ -115,6 +115,17 @@ argument_specs:
         type: int
         default: 4096
         description: Connections that each peer, or prefix of a device, may open at a gateway, exit or router.
+      agent_group_routed_networks:
+        type: list
+        elements: str
+        default: []
+        description: >-
+          Networks of devices that the group routes without NAT, such as public addresses. It needs
+          C(agent_group_exit). Without a policy, the Internet can open connections to them.
+      agent_group_mtu:
+        type: int
+        default: 0
+        description: The MTU of the interface for devices; 0, the release's default of 1280.
       agent_group_carrier_nats:
         type: list
         elements: str

@@ -72,6 +72,9 @@ agent_settings:
   agent_data_port: {data: {port: "{{ agent_data_port | int }}"}}
   agent_group_key_file: {gateway: {key_file: "{{ agent_gateway_key if agent_has_devices else '' }}"}}
   agent_group_carrier_nats: {gateway: {carrier_nats: "{{ agent_has_devices and agent_group_carrier_nats or '' }}"}}
+  agent_group_routed_networks:
+    gateway: {routed_networks: "{{ agent_has_devices and agent_group_routed_networks or '' }}"}
+  agent_group_mtu: {gateway: {mtu: "{{ agent_has_devices and agent_group_mtu | int or '' }}"}}
   agent_group_dns: {gateway: {resolvers: "{{ agent_has_devices and agent_group_dns or '' }}"}}
   agent_domain: {names: {domain: "{{ agent_domain }}"}}
   agent_metrics: {metrics: {listen: "{{ agent_metrics }}"}}

@@ -24,6 +24,11 @@ shared_gateway_resolvers: []
 # How many tenants share a process; with 1, none do. If 0, the release's default.
 shared_gateway_tenants_per_worker: 0
 
+# Links to your own routers, by tenant. Each has the keys of [handoff.TENANT] in tenants.toml.
+shared_gateway_handoffs: {}
+# The interfaces that carry those links. While one is down, keepalived moves the address.
+shared_gateway_trunks: []
+
 # How long an upgrade waits for the next tenant to be served, and for the address to move.
 shared_gateway_ready_timeout_s: 180
 

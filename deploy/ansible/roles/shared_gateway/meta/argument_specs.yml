@@ -40,6 +40,17 @@ argument_specs:
         description: >-
           How many tenants share a process; 0, the release's default. With 1 they are isolated as in release 0.3,
           whose machines get the setting with their upgrade.
+      shared_gateway_handoffs:
+        type: dict
+        default: {}
+        description: >-
+          Links to your own routers, by tenant, each with the keys of C([handoff.TENANT]). The role places an
+          unsigned tenant on the gateway, and approves its routes. It makes no interface.
+      shared_gateway_trunks:
+        type: list
+        elements: str
+        default: []
+        description: The interfaces that carry the hand-offs. While one is down, keepalived moves the address.
       shared_gateway_ready_timeout_s:
         type: int
         default: 180

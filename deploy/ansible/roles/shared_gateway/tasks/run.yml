@@ -44,8 +44,13 @@
       file: tenants-keepalived.conf
       is_wanted: "{{ shared_gateway_interface != '' }}"
       failed_checks: 15  # A restart of the supervisor must not move the address.
+      tracked_interfaces: "{{ shared_gateway_trunks }}"
     agent_group_address: "{{ shared_gateway_address }}"
     agent_group_interface: "{{ shared_gateway_interface }}"
     agent_group_vrrp_id: "{{ shared_gateway_vrrp_id }}"
     # The check queries no tenant's agent: one tenant could otherwise make all others fail over.
     agent_group_check: /usr/bin/systemctl --quiet is-active wgmap-tenants
+
+- name: Approve the routes of the hand-offs
+  ansible.builtin.include_tasks: handoffs.yml
+  when: shared_gateway_handoffs != {}

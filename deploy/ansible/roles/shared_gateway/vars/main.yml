@@ -18,6 +18,10 @@ shared_gateway_tenants: "{{ shared_gateway_state.tenants | default([]) }}"
 shared_gateway_wants_0_3: "{{ common_version is match('0[.]3[.]') }}"
 shared_gateway_has_0_3: "{{ common_machine.packages['wgmap-agent'] | default(common_version) is match('0[.]3[.]') }}"
 
+# From the first task of handoffs.yml.
+shared_gateway_handoff_work: >-
+  {{ shared_gateway_handoffs | wgmap.rollout.handoff_changes(shared_gateway_shown.results, shared_gateway_name) }}
+
 # The parts of tenants.toml, by the variable that decides each. An empty string means unset.
 shared_gateway_file_parts:
   shared_gateway_name: {gateway: "{{ shared_gateway_name }}", token_file: /etc/wgmap/tenants.token}
@@ -30,4 +34,5 @@ shared_gateway_file_parts:
   shared_gateway_resolvers: {resolvers: "{{ shared_gateway_resolvers or '' }}"}
   shared_gateway_tenants_per_worker:
     tenants_per_worker: "{{ '' if shared_gateway_has_0_3 else shared_gateway_tenants_per_worker | int or '' }}"
+  shared_gateway_handoffs: {handoff: "{{ shared_gateway_handoffs }}"}
   shared_gateway_settings: "{{ shared_gateway_settings }}"

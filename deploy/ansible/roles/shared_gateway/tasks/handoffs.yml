@@ -1,0 +1,29 @@
+---
+# Puts each tenant with a hand-off on this gateway, and approves its routes. One tenant's fault
+# stops no other tenant's.
+- name: List the tenants
+  ansible.builtin.command:
+    argv: [wgmap, --json, tenant, show, "{{ item }}"]
+  loop: "{{ shared_gateway_handoffs | list }}"
+  delegate_to: "{{ shared_gateway_enroller }}"
+  register: shared_gateway_shown
+  changed_when: false
+  failed_when: false
+
+- name: Place the tenants, and approve their routes
+  ansible.builtin.command:
+    argv: "{{ ['wgmap'] + item }}"
+  loop: "{{ shared_gateway_handoff_work.commands }}"
+  delegate_to: "{{ shared_gateway_enroller }}"
+  register: shared_gateway_approved
+  changed_when: shared_gateway_approved.rc == 0
+  failed_when: false
+
+- name: Name the hand-offs that do not work yet
+  vars:
+    shared_gateway_faults: >-
+      {{ shared_gateway_handoff_work.left
+         + shared_gateway_approved.results | selectattr('rc', 'ne', 0) | map(attribute='stderr') | list }}
+  ansible.builtin.debug:
+    msg: "{{ ['shared_gateway_handoffs: these need you:'] + shared_gateway_faults }}"
+  when: shared_gateway_faults != []
