@@ -37,7 +37,7 @@ quick: check ## Run the checks, and the tests that are nearest to your changes (
 test: $(if $(T),setup,check) ## Run the checks and the quick tests (3 to 6 min); T=PATH runs all tests of a file
 	$(if $(T),.venv/bin/pytest $(T),$(PYTEST) -m "not slow and not drill") $(ARGS)
 test-all: check docs ## Run everything that CI runs (20 to 40 min); SHARD=1/3 runs a third of the tests
-	@scripts/setup.sh browser firewalls resolved rollout
+	@scripts/setup.sh bird browser firewalls resolved rollout
 	$(PYTEST) -m "not drill" $(SHARD:%=--shard=%) $(ARGS)
 test-long: setup ## Run a suite that is too long for CI; without SUITE=NAME, list the suites
 	@scripts/test-long.sh $(SUITE) $(ARGS)

@@ -51,6 +51,8 @@ nav:
       - customers/shared-gateways.md
       - customers/stock-routers.md
       - customers/site-to-site.md
+      - customers/public-addresses.md
+      - customers/handoff.md
       - customers/access-rules.md
       - customers/provisioning.md
   - Operate:

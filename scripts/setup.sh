@@ -5,7 +5,7 @@
 #
 #   scripts/setup.sh PROFILE...     demo, dev, etcd, browser, resolved, rollout, machines, packages,
 #                                   compiler, firewalls, roots, guest, qemu, qemu-arm, linux, image,
-#                                   fuzz, bench or ansible
+#                                   bird, fuzz, bench or ansible
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -19,6 +19,7 @@ unset PYTHONPYCACHEPREFIX # Programs that run through sudo or in a sandbox would
 # Any other package stands for the program of its own name.
 declare -A PROGRAMS=(
     [apt-utils]="" # Its tests are skipped without apt.
+    [bird2]=bird
     [dnsmasq-base]=dnsmasq
     [etcd-client]=etcdctl
     [etcd-server]=etcd
@@ -146,12 +147,16 @@ unpack() { # DIRECTORY PACKAGE...
     rm -r "$downloads"
 }
 
-# Debian's package would start an etcd of its own, at every boot. Labs need only the programs.
+# Debian's package would start the daemon, at every boot. Labs need only the programs.
+mask_unless_installed() { # PROGRAM, after which its unit is named
+    if has_apt && ! command -v "$1" >/dev/null && [[ -d /run/systemd/system ]]; then
+        scripts/as-root systemctl mask --quiet "$1.service"
+    fi
+}
+
 install_etcd() {
     local missing=()
-    if has_apt && ! command -v etcd >/dev/null && [[ -d /run/systemd/system ]]; then
-        scripts/as-root systemctl mask --quiet etcd.service
-    fi
+    mask_unless_installed etcd
     command -v etcd >/dev/null || missing+=(etcd-server)
     command -v etcdctl >/dev/null || missing+=(etcd-client)
     apt_install "${missing[@]}"
@@ -187,6 +192,10 @@ for profile in "$@"; do
         ;;
     etcd)
         install_etcd
+        ;;
+    bird)
+        mask_unless_installed bird
+        apt_install bird2
         ;;
     browser)
         # Ubuntu's Chromium is a snap. There the tests of the web UI are skipped, and say so.

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from support.documents import pages, wg_quick
+from support.documents import pages, provider, wg_quick
 from support.documents.pages import WORKSTATION, Step
 from support.documents.shell import Shell, shell
 from support.netns import netbed
@@ -25,6 +25,7 @@ HOSTS = ("ms1", "ms2", "ms3", "ms4", "web1", "web2", "db1", "gw1", "crm", "cpe1"
 REPEATED = re.compile(
     r"wgmap status|wgmap-agent resolve|wgmap peer list|wgmap tenant (list|show)|api GET 'peers"
     r"|readlink|on ms1 wgmap status|on a1 wgmap-agent status"
+    r"|wgmap-agent doctor \| grep hand-off|wgmap gateway show"
 )
 # The provisioning guide waits for a router to be offline. The test shortens those two minutes, and
 # so its hosts must send more often than their keepalives do.
@@ -43,6 +44,8 @@ PREPARATIONS = {
         Step("ms1", "wgmap status", "..."),
     ),
     "deploy/wg-quick": wg_quick.PREPARATION,
+    "customers/public-addresses": provider.PUBLIC_ADDRESSES,
+    "customers/handoff": provider.HANDOFF,
 }
 
 

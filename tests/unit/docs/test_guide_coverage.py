@@ -7,7 +7,8 @@ import pytest
 from support.documents import pages
 from support.documents.pages import GUIDES, WORKSTATION, Step
 
-FOLLOWED = ("start/quickstart", "deploy/wg-quick", *GUIDES)
+FOR_PROVIDERS = "customers/public-addresses", "customers/handoff"
+FOLLOWED = ("start/quickstart", "deploy/wg-quick", *FOR_PROVIDERS, *GUIDES)
 
 
 @pytest.mark.parametrize("name", FOLLOWED)
