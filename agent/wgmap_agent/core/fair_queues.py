@@ -19,7 +19,7 @@ from typing import Generic, NamedTuple, TypeVar
 from wgmap.limits.sources import source_of
 from wgmap.lisp.codec import read_subject
 from wgmap.net.received import Received
-from wgmap_agent.core.data.early_crypto import MessageType
+from wgmap_agent.core.data.early_crypto import KEY_MESSAGES, MessageType
 from wgmap_agent.core.schedule import NEVER
 
 MAX_TOTAL_BYTES = 4 << 20  # Beyond it, the longest queue loses its older half.
@@ -35,7 +35,7 @@ READ_AHEAD = 64  # datagrams that are read from the data port for each message t
 # reads between which other work runs. The data port, which anybody can flood, might never be empty.
 SERVER_READ_AHEAD = 512
 SERVER_READS = 16  # Together they are more than the socket holds.
-_SYNC = bytes((MessageType.SYNC,))
+_SETUP_TYPES = tuple(bytes((kind,)) for kind in (MessageType.SYNC, *KEY_MESSAGES))
 
 
 class Message(NamedTuple):
@@ -178,8 +178,9 @@ class ServerQueues(FairQueues[Message]):
 class DataPortQueues(FairQueues[Received]):
     """The fair queues of messages received on the data port: two for each source.
 
-    Tunnel reset (sync) messages have their own, so that they do not wait behind early packets. A
-    queue may take the whole capacity, because its source may be the NAT or the relay of many peers.
+    The messages of resets (syncs) and of key exchanges have their own, so that they do not wait
+    behind early packets. A queue may take the whole capacity, because its source may be the NAT or
+    the relay of many peers.
     """
 
     _max_wait_s = MAX_WAIT_S
@@ -195,4 +196,4 @@ class DataPortQueues(FairQueues[Received]):
 
     def _classify(self, message: Received) -> Hashable:
         digest = blake2s(source_of(message.source.address), key=self._secret).digest()
-        return digest[0] % SOURCE_BUCKETS, message.data.startswith(_SYNC)
+        return digest[0] % SOURCE_BUCKETS, message.data.startswith(_SETUP_TYPES)

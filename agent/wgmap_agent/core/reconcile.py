@@ -109,6 +109,8 @@ class Reconciler:
                 self._repair(now, entry, expected._replace(prefixes=value.prefixes))
             elif expected.keepalive_s != value.keepalive_s:
                 self._repair(now, entry, expected._replace(keepalive_s=value.keepalive_s))
+            elif expected.preshared_key != value.preshared_key:
+                self._repair(now, entry, expected._replace(preshared_key=value.preshared_key))
             elif interface is Interface.DATA and expected.endpoint != value.endpoint:
                 self._actual[entry] = expected._replace(endpoint=value.endpoint)  # It has roamed.
         missing = [key for key in former_peers if key not in state.peers]
@@ -230,5 +232,7 @@ def _entries(
     settings = InterfaceEntry(key, dump.listen_port, dump.fwmark) if key else None
     yield (Kind.WIREGUARD, interface), settings
     for peer in peers:
-        value = PeerEntry(peer.endpoint, peer.allowed_ips, peer.keepalive_s)
+        value = PeerEntry(
+            peer.endpoint, peer.allowed_ips, peer.keepalive_s, preshared_key=peer.preshared_key
+        )
         yield (Kind.PEER, (interface, peer.key)), value

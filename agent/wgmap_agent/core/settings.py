@@ -1,9 +1,12 @@
 """The limits and delays of the core, each with its reason."""
 
 from dataclasses import dataclass
+from typing import Literal, TypeAlias
 
 from wgmap.limits.token_bucket import Rate
 from wgmap_agent.core.hosting import STANDALONE, Hosting
+
+PostQuantum: TypeAlias = Literal["on", "required", "off"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +48,8 @@ class Settings:
     icmp_errors: Rate = Rate(per_s=100.0, burst=100)  # to local senders
 
     # Tunnels.
+    post_quantum: PostQuantum = "on"  # (config)
+    answer_wait_s: float = 0.05  # A handshake waits so long for a peer that may answer no offer.
     retry_s: float = 0.05  # A handshake is restarted after this time plus three round trips.
     first_retry_s: float = 0.4  # the same, while the round trip to the peer is unknown
     retry_max_s: float = 5.0  # the longest wait for a handshake

@@ -10,11 +10,13 @@ import dns.rrset
 from wgmap.protocol.dns import DOMAIN
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.core.data.early_crypto import PROBE_NUMBER, MessageType, Secrets
+from wgmap_agent.core.data.key_exchange import MlKem
 
 
 def warm_up() -> None:
     """Run the cryptography and DNS code of a first contact once, on dummy data."""
     _seal_early_packet()
+    _exchange_key()
     _decode_dns_answer()
 
 
@@ -22,6 +24,12 @@ def _seal_early_packet() -> None:
     key = PrivateKey.generate()
     [seal] = Secrets(key).seals(0, key.public, asked=True)
     seal.seal(MessageType.PACKET, PROBE_NUMBER, b"packet")
+
+
+def _exchange_key() -> None:
+    kem = MlKem()
+    private_key, public_key = kem.generate()
+    kem.decapsulate(private_key, kem.encapsulate(public_key)[1])
 
 
 def _decode_dns_answer() -> None:

@@ -16,7 +16,7 @@ from wgmap.wg.interface import (
     PeerConfig,
     WireGuardInterface,
 )
-from wgmap.wg.keys import PrivateKey, PublicKey
+from wgmap.wg.keys import NO_PRESHARED_KEY, PrivateKey, PublicKey
 from wgmap_agent.core.types import Interface, InterfaceEntry, Kind, PeerEntry, StateChange
 
 
@@ -85,9 +85,11 @@ def _peer_configs(key: PublicKey, old: object, new: object) -> Iterable[PeerConf
         yield PeerConfig(key, remove=True)
         before = None
     moved = before is None or before.endpoint != new.endpoint
+    had_preshared_key = before is not None and before.preshared_key is not None
     yield PeerConfig(
         key,
         endpoint=new.endpoint if moved else None,
         allowed_ips=None if before and before.prefixes == new.prefixes else new.prefixes,
         keepalive_s=new.keepalive_s,
+        preshared_key=new.preshared_key or (NO_PRESHARED_KEY if had_preshared_key else None),
     )

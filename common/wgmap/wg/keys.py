@@ -2,6 +2,8 @@
 
 import base64
 import binascii
+import secrets
+from dataclasses import dataclass, field
 from typing import Self
 
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
@@ -76,6 +78,26 @@ class PrivateKey:
 
     def __repr__(self) -> str:
         return "PrivateKey((hidden))"
+
+
+@dataclass(frozen=True, slots=True)
+class PresharedKey:
+    """The symmetric key that two peers mix into their handshakes; ``repr`` never shows it."""
+
+    secret: bytes = field(repr=False)  # 32 bytes
+
+    @classmethod
+    def generate(cls) -> Self:
+        """Generate a key from the operating system's random source."""
+        return cls(secrets.token_bytes(KEY_BYTES))
+
+    @classmethod
+    def parse(cls, text: str) -> Self:
+        """Parse base64 (44 characters). Raises ValueError."""
+        return cls(_decode(text))
+
+
+NO_PRESHARED_KEY = PresharedKey(bytes(KEY_BYTES))  # WireGuard's value for a peer without one
 
 
 def _decode(text: str) -> bytes:

@@ -29,10 +29,10 @@ from functools import partial
 from wgmap.addresses import Endpoint
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.core.context import Context
-from wgmap_agent.core.data.early_crypto import MessageType, Seal, Secrets
+from wgmap_agent.core.data.early_crypto import PROBE_NUMBER, MessageType, Seal, Secrets
 from wgmap_agent.core.data.tunnel import Phase, Tunnel
 from wgmap_agent.core.nonces import Purpose, purpose_of, sequence_of
-from wgmap_agent.core.schedule import BoundedDict
+from wgmap_agent.core.schedule import NEVER, BoundedDict
 
 USE_S = 5.0  # A contact is used for new messages for this long, unless its tunnel is still pending.
 KEEP_S = 10.0  # Messages are accepted in a contact for this long.
@@ -69,10 +69,15 @@ class Contact:
         """The key sets (seals) that the peer may use; a key rotation makes them several."""
         return self.seals[:1] if self.state is ContactState.ACTIVE else self.seals
 
+    @property
+    def began_at(self) -> float:
+        """The time before which none of its messages was sent, as far as that is known."""
+        return self.created_at if self.is_fresh else -NEVER
+
     def open(self, data: bytes) -> bytes | None:
         """Decrypt an early message, or return None. Our answers then use the same keys."""
         for position, seal in enumerate(self.seals):
-            payload = seal.open(data)
+            payload = seal.open(data, self.tunnel.protection.exchange.keys)
             if payload is not None:
                 self.seals.insert(0, self.seals.pop(position))
                 return payload
@@ -180,6 +185,11 @@ class Contacts:
         for seal in seals:
             message = partial(seal.seal, kind, number, data)
             self._context.replies.early += [(endpoint, message) for endpoint in endpoints]
+
+    def probe(self, contact: Contact, to: Iterable[Endpoint]) -> None:
+        """Queue a probe, which the peer acknowledges, to each of the endpoints."""
+        hint = contact.tunnel.protection.hint
+        self.send(contact.seals[:1], MessageType.PACKET, PROBE_NUMBER, hint, to)
 
     def _add(self, now: float, tunnel: Tunnel, contact_id: int, state: ContactState) -> Contact:
         key = tunnel.mapping.key

@@ -31,12 +31,26 @@ def diagnose(now: float, tunnel: Tunnel, settings: Settings) -> Problem | None:
 
 def _likely_cause(tunnel: Tunnel, *, is_agent_heard: bool) -> tuple[str, str]:
     """Return the likely reason why a peer is unreachable, and the remedy."""
+    protection = tunnel.protection
+    if protection.is_required and protection.exchange.is_peer_capable is False:
+        cause = "this host requires a post-quantum tunnel, and its agent offers none"
+        return cause, 'upgrade that agent and switch its agent.post_quantum on, or set "on" here'
+    if protection.is_required and is_agent_heard and protection.packet_key is None:
+        cause = "this host requires a post-quantum tunnel, and the key exchange does not complete"
+        return cause, "let UDP datagrams of 1,280 bytes pass between the two data ports"
     if is_agent_heard:
         cause = "its agent was heard, but no WireGuard handshake completes"
         return (
             cause,
             "a firewall may drop WireGuard's packets; run wgmap-agent doctor on both hosts",
         )
+    cause, fix = _cause_of_silence(tunnel)
+    if protection.is_required:
+        fix += "; a post-quantum tunnel also needs the agents' own messages to pass"
+    return cause, fix
+
+
+def _cause_of_silence(tunnel: Tunnel) -> tuple[str, str]:
     place = next(map(str, tunnel.path.direct_endpoints), "any endpoint")
     if tunnel.path.has_relay:
         cause = f"it answers neither at {place} nor through the relay"

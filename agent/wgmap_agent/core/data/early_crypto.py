@@ -1,7 +1,7 @@
 """The format and the encryption of early messages, which travel from agent to agent.
 
 The keys of a contact are derived with HKDF (RFC 5869) from its ID and the X25519 secret of the two
-agents' data keys.
+agents' data keys. A hybrid packet's keys also depend on the tunnel's preshared key.
 
     0                   1                   2                   3
     0 1 2 3 4 5 6 7 8 9 0 1 2 3 4 5 6 7 8 9 0 1 2 3 4 5 6 7 8 9 0 1
@@ -23,6 +23,7 @@ eavesdropper then learns only which packets are equal.
 """
 
 import struct
+from collections.abc import Iterable
 from enum import IntEnum
 from typing import NamedTuple
 
@@ -32,15 +33,17 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCMSIV
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-from wgmap.wg.keys import PrivateKey, PublicKey
+from wgmap.wg.keys import PresharedKey, PrivateKey, PublicKey
 from wgmap_agent.core.schedule import BoundedDict
 
 LABEL = b"wgmap early packets 1"
+HYBRID_LABEL = b"wgmap hybrid packets 1"
 _HEADER = struct.Struct("!B3xIQ")
 _NONCE_BYTES = 12  # The header's first bytes are the nonce: type, number and half of the ID.
 _TAG_BYTES = 16
 _KEY_BYTES = 32
 PROBE_NUMBER = 0  # the number of a packet without content, which tests a path
+MAX_HYBRID_SEALS = 2  # that are cached: a tunnel has a newest and a former preshared key
 MAX_SHARED_SECRETS = 1_024  # that are cached for each of our keys
 
 
@@ -52,8 +55,12 @@ class MessageType(IntEnum):
     SYNC = 0xE5  # see ``agreement``
     MTU_PROBE = 0xE6  # zeros, sent without fragmentation
     MTU_ANSWER = 0xE7  # Its number is the size of the probe's content.
+    KEY_OFFER = 0xEA  # see ``key_exchange``
+    KEY_ANSWER = 0xEB
+    HYBRID_PACKET = 0xEC
 
 
+KEY_MESSAGES = MessageType.KEY_OFFER, MessageType.KEY_ANSWER
 _TYPES = frozenset(MessageType)
 
 
@@ -72,22 +79,48 @@ def read_header(data: bytes) -> Header | None:
     return Header(*_HEADER.unpack_from(data))
 
 
+def derive(secret: bytes, info: bytes, *, salt: bytes | None = None) -> bytes:
+    """Return 32 bytes of HKDF-SHA-256 (RFC 5869)."""
+    return HKDF(SHA256(), _KEY_BYTES, salt, info).derive(secret)
+
+
 class Seal:
     """The two symmetric keys that encrypt a contact's early messages, one for each direction."""
 
-    def __init__(self, contact: int, peer: PublicKey, send_key: bytes, receive_key: bytes) -> None:
+    def __init__(
+        self, contact: int, own: PublicKey, peer: PublicKey, send_key: bytes, receive_key: bytes
+    ) -> None:
+        self.own = own  # our data key
         self.peer = peer  # the data key of the other end
         self._contact = contact
+        self._keys = send_key, receive_key
+        self._hybrids = BoundedDict[PresharedKey, Seal](MAX_HYBRID_SEALS)
         self._send_cipher = AESGCMSIV(send_key)
         self._receive_cipher = AESGCMSIV(receive_key)
+
+    def hybrid(self, key: PresharedKey) -> "Seal":
+        """Return the seal for hybrid packets, whose keys also depend on a preshared key."""
+        if key not in self._hybrids:
+            keys = (derive(key.secret, HYBRID_LABEL, salt=each) for each in self._keys)
+            self._hybrids[key] = Seal(self._contact, self.own, self.peer, *keys)
+        return self._hybrids[key]
 
     def seal(self, kind: int, number: int, payload: bytes) -> bytes:
         """Encrypt a payload, and return the whole message. ``kind`` is a MessageType."""
         header = _HEADER.pack(kind, number, self._contact)
         return header + self._send_cipher.encrypt(header[:_NONCE_BYTES], payload, header)
 
-    def open(self, data: bytes) -> bytes | None:
-        """Decrypt a whole message, and return its payload; None if it is not authentic."""
+    def open(self, data: bytes, preshared_keys: Iterable[PresharedKey] = ()) -> bytes | None:
+        """Decrypt a whole message, and return its payload; None if it is not authentic.
+
+        A hybrid packet is authentic only under one of ``preshared_keys``.
+        """
+        if data[0] != MessageType.HYBRID_PACKET:
+            return self._decrypt(data)
+        payloads = (self.hybrid(key)._decrypt(data) for key in preshared_keys)  # noqa: SLF001
+        return next((payload for payload in payloads if payload is not None), None)
+
+    def _decrypt(self, data: bytes) -> bytes | None:
         header = data[: _HEADER.size]
         try:
             return self._receive_cipher.decrypt(header[:_NONCE_BYTES], data[_HEADER.size :], header)
@@ -149,7 +182,7 @@ class Secrets:
             initiator_key = keys[:_KEY_BYTES]
             responder_key = keys[_KEY_BYTES:]
             if asked:
-                seals.append(Seal(contact, peer, initiator_key, responder_key))
+                seals.append(Seal(contact, key_pair.public, peer, initiator_key, responder_key))
             else:
-                seals.append(Seal(contact, peer, responder_key, initiator_key))
+                seals.append(Seal(contact, key_pair.public, peer, responder_key, initiator_key))
         return seals

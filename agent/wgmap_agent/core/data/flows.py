@@ -12,10 +12,10 @@ import itertools
 from dataclasses import dataclass, field
 
 from wgmap.addresses import Endpoint, IPAddress, IPNetwork
-from wgmap.wg.keys import PublicKey
+from wgmap.wg.keys import PresharedKey, PublicKey
 from wgmap_agent.core.context import Context
 from wgmap_agent.core.data.contacts import Contact, Contacts, ContactState
-from wgmap_agent.core.data.early_crypto import PROBE_NUMBER, MessageType
+from wgmap_agent.core.data.early_crypto import PROBE_NUMBER, MessageType, Seal
 from wgmap_agent.core.data.tunnel import Phase, Tunnel
 from wgmap_agent.core.data.tunnels import Tunnels
 from wgmap_agent.core.packet import read_addresses
@@ -43,6 +43,7 @@ class QueuedPacket:
     due_at: float = 0.0
     transmissions: int = 0  # since a contact last gave it a new chance
     is_repeated: bool = False
+    preshared_key: PresharedKey | None = None  # with which it was last sent
 
     def contact_to_keep(self, key: PublicKey) -> Contact | None:
         """Return the contact whose keys a retransmission of this packet should reuse, or None.
@@ -101,7 +102,10 @@ class Flows:
     def has_early_packets(self, tunnel: Tunnel) -> bool:
         """Return whether packets are queued that will be sent to a peer as early packets."""
         flow = self._flows.get(tunnel)
-        return flow is not None and bool(flow.packets) and self.allows_early
+        return flow is not None and bool(flow.packets) and self._may_send_early(tunnel)
+
+    def _may_send_early(self, tunnel: Tunnel) -> bool:
+        return self.allows_early and not tunnel.protection.holds_packets
 
     def is_waiting(self, address: IPAddress) -> bool:
         """Return whether packets to an address are queued, waiting for its lookup."""
@@ -185,6 +189,16 @@ class Flows:
                 count += 1
         return count
 
+    def on_packet_key(self, tunnel: Tunnel) -> None:
+        """Send the packets that waited for a preshared key, or had one that the peer has lost."""
+        flow = self._flows.get(tunnel, Flow())
+        flow.due_at = 0.0
+        if tunnel.protection.packet_key is None:
+            for packet in flow.packets.values():
+                if packet.preshared_key is not None:
+                    packet.transmissions = 0
+                    packet.due_at = 0.0
+
     def on_acknowledgement(self, now: float, tunnel: Tunnel, number: int) -> float | None:
         """Remove an acknowledged packet; return its RTT sample, if it was sent."""
         flow = self._flows.get(tunnel, Flow())
@@ -205,12 +219,12 @@ class Flows:
     def repeat_first(self, now: float, contact: Contact, endpoint: Endpoint) -> None:
         """Retransmit the oldest packet to an endpoint whose NAT has just opened for us."""
         flow = self._flows.get(contact.tunnel, Flow())
+        if contact.tunnel.protection.holds_packets:
+            return
         for number, packet in itertools.islice(flow.packets.items(), 1):
             if packet.contact is contact and contact.tunnel.path.allows(len(packet.data)):
                 packet.last_sent_at = now
-                self._contacts.send(
-                    contact.seals[:1], MessageType.PACKET, number, packet.data, [endpoint]
-                )
+                self._seal(contact.tunnel, contact.seals[:1], number, packet, (endpoint,))
 
     def transmit(self, now: float, tunnel: Tunnel) -> None:
         """Send a tunnel's due packets: as early packets, or through WireGuard once it is up."""
@@ -230,6 +244,7 @@ class Flows:
 
     def _send_early(self, now: float, flow: Flow, contact: Contact) -> None:
         path = contact.tunnel.path
+        protection = contact.tunnel.protection
         timeout_s = contact.tunnel.timeout_s(self._settings.repeat_s)
         flow.due_at = NEVER
         window = itertools.islice(flow.packets.items(), WINDOW)
@@ -242,12 +257,21 @@ class Flows:
                     return  # The oldest packet is the probe, and the others wait for its answer.
                 if not self._send_packet(now, number, packet, contact):
                     return  # This packet and all later ones wait for the tunnel.
+                if (
+                    position == 0
+                    and protection.packet_key
+                    and protection.shown_at < contact.created_at
+                ):
+                    # A peer that has lost the key cannot read the packet, but says so to a probe.
+                    self._contacts.probe(contact, path.targets(is_repeat=packet.transmissions > 1))
             flow.due_at = min(flow.due_at, packet.due_at)
 
     def _send_packet(self, now: float, number: int, packet: QueuedPacket, contact: Contact) -> bool:
         """Send one early packet; return False if no further early packet may be sent."""
         settings = self._settings
         tunnel = contact.tunnel
+        if tunnel.protection.holds_packets:
+            return False
         if packet.contact is None:
             if not self.allows_early or contact.packets_sent >= settings.max_early_packets:
                 return False
@@ -259,13 +283,29 @@ class Flows:
         contact = packet.contact_to_keep(contact.key) or contact
         seals = contact.possible_seals if is_repeat else contact.seals[:1]
         endpoints = tunnel.path.targets(is_repeat=is_repeat)
-        self._contacts.send(seals, MessageType.PACKET, number, packet.data, endpoints)
+        self._seal(tunnel, seals, number, packet, endpoints)
         wait_s = tunnel.timeout_s(settings.repeat_s) * 2**packet.transmissions
         packet.due_at = NEVER if packet.transmissions == settings.repeats else now + wait_s
         packet.last_sent_at = now
         packet.contact = contact
         packet.transmissions += 1
         return True
+
+    def _seal(
+        self,
+        tunnel: Tunnel,
+        seals: list[Seal],
+        number: int,
+        packet: QueuedPacket,
+        endpoints: tuple[Endpoint, ...],
+    ) -> None:
+        """Queue an early packet, as a hybrid one if the peer has shown a preshared key."""
+        kind = MessageType.PACKET
+        key = packet.preshared_key = tunnel.protection.packet_key
+        if key is not None:
+            kind = MessageType.HYBRID_PACKET
+            seals = [seal.hybrid(key) for seal in seals]
+        self._contacts.send(seals, kind, number, packet.data, endpoints)
 
     def _send_through_tunnel(self, now: float, tunnel: Tunnel, flow: Flow) -> None:
         """Pass queued packets to WireGuard, except those whose acknowledgement may still come."""

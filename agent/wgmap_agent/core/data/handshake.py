@@ -63,6 +63,9 @@ class Handshake:
         self.deadline = NEVER
         self.attempts = 0  # deadlines that have passed since the start
         self.is_postponed = False  # The next retry has already been delayed by the pacer.
+        self.is_peer_ready = (
+            False  # While PASSIVE: its interface is known to expect our initiation.
+        )
         self.resets = 0  # Each increase makes the host remove the peer and add it again.
         self.resets_alone = 0  # those of them without consent
         self._started_at = 0.0
@@ -119,7 +122,7 @@ class Handshake:
             self._negotiate(now, timeout_s)
 
     def on_sync(self, now: float, sync: Sync, timeout_s: float, *, is_initiator: bool) -> None:
-        """Process the peer's reset (sync) message. ``is_initiator``: we have the lower key."""
+        """Process the peer's reset (sync) message. ``is_initiator``: we may initiate after it."""
         agreement = self.agreement
         before = agreement.message()
         self._is_sync_due |= agreement.on_sync(sync, self._clock(now))
@@ -136,8 +139,8 @@ class Handshake:
                 self._enter(HandshakeState.PASSIVE, now, max(timeout_s, handshake_s))
             else:
                 self._negotiate(now, timeout_s)
-        is_peer_open = sync == (agreement.theirs, agreement.ours, Step.OPEN)
-        if self.state is HandshakeState.PASSIVE and is_initiator and is_peer_open:
+        self.is_peer_ready |= sync == (agreement.theirs, agreement.ours, Step.OPEN)
+        if self.state is HandshakeState.PASSIVE and is_initiator and self.is_peer_ready:
             self.initiate(now, timeout_s)
 
     def on_peer_heard(self, now: float, timeout_s: float) -> None:
@@ -148,8 +151,8 @@ class Handshake:
             self.state = HandshakeState.INITIATING
             self.deadline = now + timeout_s
 
-    def on_round_trip_measured(self, now: float, timeout_s: float) -> None:
-        """Recompute a handshake timeout that was set while the RTT to the peer was unknown."""
+    def restart_timeout(self, now: float, timeout_s: float) -> None:
+        """Start a handshake's timeout anew, because the RTT is known now, or the preshared key."""
         if self.state in (HandshakeState.PASSIVE, HandshakeState.INITIATING):
             self.deadline = now + self._backoff_s(now, timeout_s)
 
@@ -212,6 +215,7 @@ class Handshake:
 
     def _enter(self, state: HandshakeState, now: float, timeout_s: float) -> None:
         self.state = state
+        self.is_peer_ready = False
         self.changed_at = now
         self.deadline = now + self._backoff_s(now, timeout_s)
 

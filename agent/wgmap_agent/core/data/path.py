@@ -159,6 +159,10 @@ class Path:
         self._probes = self.candidates()
         self.abandoned_relay = None
 
+    def probe(self) -> None:
+        """Probe the endpoint in use, without doubting it."""
+        self._probes = self._probes or self.targets()
+
     def on_packet_timeout(self, now: float) -> None:
         """Handle an unacknowledged early packet. Its retransmission serves as the path probe."""
         self._widen_search(now)

@@ -1,7 +1,8 @@
 """The messages that two agents send each other outside their WireGuard tunnel.
 
-These are early packets, probes of a path, their acknowledgements, and the *syncs* with which the
-agents agree to restart a handshake (``agreement``). ``early_crypto`` describes their format.
+These are early packets, probes of a path, their acknowledgements, the *syncs* with which the agents
+agree to restart a handshake (``agreement``), and the offers and answers of ``key_exchange``.
+``early_crypto`` describes their format.
 
 This module begins contacts, verifies each message, charges it to its peer's quota of CPU time, and
 passes it to the state machine that it concerns.
@@ -16,6 +17,7 @@ from wgmap_agent.core.data.agreement import Sync
 from wgmap_agent.core.data.clones import CloneDetector
 from wgmap_agent.core.data.contacts import Contact, Contacts, ContactState
 from wgmap_agent.core.data.early_crypto import (
+    KEY_MESSAGES,
     PROBE_NUMBER,
     Header,
     MessageType,
@@ -23,6 +25,7 @@ from wgmap_agent.core.data.early_crypto import (
     read_header,
 )
 from wgmap_agent.core.data.flows import Flows
+from wgmap_agent.core.data.key_exchange import HINT_START
 from wgmap_agent.core.data.tunnel import Event, Phase, Tunnel
 from wgmap_agent.core.data.tunnels import Tunnels
 from wgmap_agent.core.data.unknown_contacts import UnknownContacts
@@ -32,11 +35,13 @@ from wgmap_agent.core.types import Attachment, Identity, Saved
 
 OPENER = b"\xff"  # It opens our firewall or NAT, and WireGuard drops it (RFC 3948, section 2.3).
 PREFIXES_PER_UNIT = 4  # This many prefixes cost as much of a peer's CPU share as one message.
-# This many bytes of our MTU probes to a peer cost as much as one message.
+# This many bytes of our MTU probes, offers and answers to a peer cost as much as one message.
 PROBE_BYTES_PER_UNIT = 50
 _ID_BYTES = 8
 _IP_VERSIONS = frozenset((4, 6))
-_ANSWERS = MessageType.ACKNOWLEDGEMENT, MessageType.MTU_ANSWER
+_PACKETS = MessageType.PACKET, MessageType.HYBRID_PACKET
+# These do not say whether their sender has a session.
+_NEUTRAL = MessageType.ACKNOWLEDGEMENT, MessageType.MTU_ANSWER, *KEY_MESSAGES
 _EVENTS = {Purpose.CONTACT: Event.CONTACT, Purpose.REVALIDATE: Event.DOUBT}
 
 
@@ -80,7 +85,7 @@ class PeerProtocol:
         self._use(now, contact)
         is_needed = tunnel.path.is_searching or contact.state is ContactState.PROPOSED
         if is_needed and not self.flows.has_early_packets(tunnel):
-            self._probe(contact, tunnel.path.targets())
+            self.contacts.probe(contact, tunnel.path.targets())
         self._replay_held_messages(now, nonce)
 
     def on_notification(self, now: float, tunnel: Tunnel, nonce: int) -> None:
@@ -100,7 +105,7 @@ class PeerProtocol:
 
     def probe_with(self, now: float, tunnel: Tunnel, nonce: int, to: Iterable[Endpoint]) -> None:
         """Probe endpoints of a peer in a new contact."""
-        self._probe(self.contacts.propose(now, tunnel, nonce), to)
+        self.contacts.probe(self.contacts.propose(now, tunnel, nonce), to)
 
     def seek_clones(self, now: float, endpoints: Iterable[Endpoint]) -> None:
         """Probe endpoints at which a clone of this host may be."""
@@ -134,7 +139,7 @@ class PeerProtocol:
         """Send to a peer that began a contact, to open our firewall or NAT for its messages."""
         path = contact.tunnel.path
         if path.is_searching and not self.flows.has_early_packets(contact.tunnel):
-            self._probe(contact, path.targets())
+            self.contacts.probe(contact, path.targets())
         else:
             self._context.replies.early += [(to, lambda: OPENER) for to in path.targets()]
 
@@ -157,7 +162,7 @@ class PeerProtocol:
     def transmit(self, now: float, tunnel: Tunnel) -> None:
         """Send the probes and packets of a tunnel that are due."""
         if endpoints := tunnel.path.take_probes():
-            self._probe(self._any_contact(now, tunnel), endpoints)
+            self.contacts.probe(self._any_contact(now, tunnel), endpoints)
         self.flows.transmit(now, tunnel)
         endpoint = tunnel.path_mtu.endpoint
         if endpoint is not None and (sizes := tunnel.path_mtu.take_probes()):
@@ -167,15 +172,20 @@ class PeerProtocol:
             for size in sizes:
                 self.contacts.send(seals, MessageType.MTU_PROBE, size, bytes(size), [endpoint])
 
-    def seal_sync(self, now: float, tunnel: Tunnel) -> list[tuple[Endpoint, bytes]]:
-        """Return our encrypted reset (sync) message for a peer, with each target endpoint."""
+    def seal_syncs(self, now: float, tunnel: Tunnel) -> list[tuple[Endpoint, bytes]]:
+        """Return the encrypted sync, offer or answer that is due, with each target endpoint."""
         contact = self._any_contact(now, tunnel)
-        payload = tunnel.handshake.take_sync().encode()
-        return [
-            (endpoint, seal.seal(MessageType.SYNC, 0, payload))
-            for seal in contact.possible_seals
-            for endpoint in tunnel.path.targets(is_repeat=True)
-        ]
+        messages: list[bytes] = []
+        if tunnel.handshake.is_sync_due:
+            payload = tunnel.handshake.take_sync().encode()
+            messages += [seal.seal(MessageType.SYNC, 0, payload) for seal in contact.possible_seals]
+        if tunnel.has_key_message:
+            kind, payload = tunnel.protection.take_message(now)
+            tunnel.charge(now, len(payload) // PROBE_BYTES_PER_UNIT)
+            seals = filter(tunnel.has_current_keys, contact.seals)
+            messages += [seal.seal(kind, 0, payload) for seal in seals]
+        endpoints = tunnel.path.targets(is_repeat=True)
+        return [(endpoint, message) for message in messages for endpoint in endpoints]
 
     def _any_contact(self, now: float, tunnel: Tunnel) -> Contact:
         """Return a contact whose keys can encrypt a message to a peer: the current or a new one.
@@ -187,13 +197,11 @@ class PeerProtocol:
             now, tunnel, self._nonces.issue(now, Purpose.REFRESH)
         )
 
-    def _probe(self, contact: Contact, endpoints: Iterable[Endpoint]) -> None:
-        self.contacts.send(contact.seals[:1], MessageType.PACKET, PROBE_NUMBER, b"", endpoints)
-
     def _acknowledge(self, now: float, contact: Contact, number: int, to: Endpoint) -> None:
         # Our future IDs are greater than this. Those of the last second may still be under way.
         oldest = self._nonces.sequence_at(now - self._settings.staleness_s).to_bytes(_ID_BYTES)
         payload = oldest + bytes(sorted(self._tunnels.own.exit_versions))
+        payload += contact.tunnel.protection.hint
         self.contacts.send(contact.seals[:1], MessageType.ACKNOWLEDGEMENT, number, payload, [to])
 
     # Receiving
@@ -225,7 +233,7 @@ class PeerProtocol:
         """Accept a contact from a known peer's first message, without a server's notification."""
         is_probe = header.number == PROBE_NUMBER
         event = None
-        if header.type == MessageType.PACKET and not is_probe:
+        if header.type in _PACKETS and not is_probe:
             event = Event.CONTACT
         elif header.type == MessageType.PACKET and purpose_of(header.contact) is Purpose.REVALIDATE:
             event = Event.DOUBT
@@ -235,7 +243,7 @@ class PeerProtocol:
             if newest is None or sequence_of(header.contact) <= newest:
                 continue  # It may be a replay.
             seals = self._secrets.seals(header.contact, key, asked=False)
-            if any(seal.open(data) is not None for seal in seals):
+            if any(seal.open(data, tunnel.protection.exchange.keys) is not None for seal in seals):
                 self._accept(now, tunnel, header.contact, event)
                 return
         self._clones.on_message(now, self._tunnels.own.key, source, header, data)
@@ -245,19 +253,20 @@ class PeerProtocol:
     ) -> bool:
         """Process an authentic message; return False if its content is rejected."""
         tunnel = contact.tunnel
-        if contact.state is ContactState.CONTESTED and header.type == MessageType.PACKET:
+        if contact.state is ContactState.CONTESTED and header.type in _PACKETS:
             self.contacts.select(contact)
             self._on_peer_event(now, tunnel, Event.PEER)
-        if contact.state is not ContactState.CONTESTED or header.type not in _ANSWERS:
+        if contact.state is not ContactState.CONTESTED or header.type not in _NEUTRAL:
             contact.state = ContactState.ACTIVE
         tunnel.on_message(now)
         is_valid = True
-        if header.type == MessageType.PACKET:
-            is_valid = self._on_packet(now, source, contact, header.number, payload)
+        packet_key = tunnel.protection.packet_key
+        if header.type in _PACKETS:
+            is_valid = self._on_packet(now, source, contact, header, payload)
         elif header.type == MessageType.ACKNOWLEDGEMENT:
-            self.contacts.raise_newest(contact.key, int.from_bytes(payload[:_ID_BYTES]))
-            tunnel.exit_versions = _IP_VERSIONS.intersection(payload[_ID_BYTES:])
-            tunnel.on_answer(now, source, self.flows.on_acknowledgement(now, tunnel, header.number))
+            self._on_acknowledgement(now, source, contact, header.number, payload)
+        elif header.type in KEY_MESSAGES:
+            is_valid = self._on_key_message(now, contact, header.type, payload)
         elif header.type == MessageType.SYNC:
             is_valid = self._on_sync(now, source, contact, payload)
         elif header.type == MessageType.MTU_PROBE:
@@ -266,20 +275,30 @@ class PeerProtocol:
             )
         else:
             tunnel.path_mtu.on_answer(header.number)
+        if tunnel.protection.packet_key != packet_key:
+            self.flows.on_packet_key(tunnel)
         # The wanted state of the tunnel is computed again, for each of its prefixes.
         tunnel.charge(now, len(tunnel.mapping.prefixes) // PREFIXES_PER_UNIT)
         self._tunnels.touch(now, tunnel)
         return is_valid
 
     def _on_packet(
-        self, now: float, source: Endpoint, contact: Contact, number: int, packet: bytes
+        self, now: float, source: Endpoint, contact: Contact, header: Header, packet: bytes
     ) -> bool:
         tunnel = contact.tunnel
+        number = header.number
+        if number == PROBE_NUMBER:
+            tunnel.on_hint(now, packet, contact.began_at)
         if tunnel.path.on_message(source):
             self.flows.repeat_first(now, contact, source)
         if number != PROBE_NUMBER and number not in contact.received:
+            is_classical = header.type == MessageType.PACKET
+            if is_classical and tunnel.protection.is_required:
+                return False
             if not self._may_deliver(contact, packet):
                 return False
+            if is_classical:
+                tunnel.protection.on_classical_packet(contact.began_at)
             contact.received.add(number)
             self._context.replies.deliver.append(packet)
         if number == PROBE_NUMBER or tunnel.expects_nat:  # The peer's search waits for it.
@@ -301,6 +320,28 @@ class PeerProtocol:
         if header is None or not is_within(header.destination, served):
             return False
         return self._tunnels.by_source(header.source) is contact.tunnel
+
+    def _on_acknowledgement(
+        self, now: float, source: Endpoint, contact: Contact, number: int, payload: bytes
+    ) -> None:
+        tunnel = contact.tunnel
+        self.contacts.raise_newest(contact.key, int.from_bytes(payload[:_ID_BYTES]))
+        versions, start, fingerprint = payload[_ID_BYTES:].partition(HINT_START)
+        tunnel.exit_versions = _IP_VERSIONS.intersection(versions)
+        tunnel.on_answer(now, source, self.flows.on_acknowledgement(now, tunnel, number))
+        tunnel.on_hint(now, start + fingerprint, contact.began_at)
+
+    def _on_key_message(self, now: float, contact: Contact, kind: int, payload: bytes) -> bool:
+        tunnel = contact.tunnel
+        # The thief of a former data key must not choose the preshared key of the next sessions.
+        if not (tunnel.protection.is_enabled and tunnel.has_current_keys(contact.seals[0])):
+            return False
+        tunnel.charge(now, self._settings.contact_cost)
+        try:
+            tunnel.on_key_message(now, kind, payload, contact.began_at)
+        except ValueError:
+            return False
+        return True
 
     def _on_sync(self, now: float, source: Endpoint, contact: Contact, payload: bytes) -> bool:
         sync = Sync.decode(payload)

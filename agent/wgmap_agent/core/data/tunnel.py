@@ -10,8 +10,8 @@ next phase and the actions. For example, a PACKET for an IDLE tunnel makes it PE
 lookup, and the SESSION makes it UP. If data then gets no reply, QUIET checks whether either end has
 a new endpoint, and LOST leads back to PENDING, with a reset and another lookup.
 
-A tunnel combines four smaller parts that know nothing of each other: ``handshake``, ``path``,
-``path_mtu`` and ``session``.
+A tunnel combines five smaller parts that know nothing of each other: ``handshake``, ``path``,
+``path_mtu``, ``protection`` and ``session``.
 """
 
 from dataclasses import dataclass, field
@@ -24,15 +24,18 @@ from wgmap.wg.interface import TRIGGER_KEEPALIVE_S, PeerState
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.core.context import Context
 from wgmap_agent.core.data.agreement import Step, Sync
+from wgmap_agent.core.data.early_crypto import MessageType, Seal
 from wgmap_agent.core.data.handshake import Handshake, HandshakeState
 from wgmap_agent.core.data.pacing import RetryPacer
 from wgmap_agent.core.data.path import Path
 from wgmap_agent.core.data.path_mtu import PathMtu
+from wgmap_agent.core.data.protection import Protection
 from wgmap_agent.core.data.session import KEEPALIVE_BYTES, Activity, Session
 from wgmap_agent.core.schedule import NEVER
 from wgmap_agent.core.types import Attachment, Mapping, PeerEntry, PeerStatus
 
 HANDSHAKE_RTTS = 3  # initiation and response, the first data, and the other side's delay
+DIRECT_CHECKS = 3  # Then a server notifies the peer, which cannot read probes after a restart.
 RELAYED_MTU = MIN_MTU  # A relayed packet crosses two tunnels, and must not be fragmented in either.
 
 
@@ -55,6 +58,7 @@ class Event(StrEnum):
     KEY = auto()  # A map server names another key of the peer.
     REKEYED = auto()  # Our interface has got another private key.
     SESSION = auto()  # The interface has completed a handshake.
+    CLASSICAL = auto()  # The session was made without the preshared key that it should have.
     QUIET = auto()  # Data has had no reply for ``quiet_s``, or a relay may be unnecessary by now.
     LOST = auto()  # Data has had no reply for ``lost_s``, the peer is missing, or our key changes.
     PAUSED = auto()  # We are behind a NAT, and incoming data has stopped.
@@ -92,6 +96,7 @@ TABLE: dict[Event, tuple[tuple[Phase | Action, ...], ...]] = {
     Event.KEY: (_RECONTACT, (Action.RESET, Action.LOOK_UP), _RECONTACT),
     Event.REKEYED: ((Action.RESET,), (Action.RESET,), _RECONTACT),
     Event.SESSION: ((Phase.UP,), (Phase.UP,), ()),
+    Event.CLASSICAL: ((Action.RESET,), (Action.RESET,), _RECONTACT),
     Event.QUIET: ((), (), (Action.REVALIDATE, Action.CHECK_NAT)),
     Event.LOST: ((), (), _RECONTACT),
     Event.PAUSED: ((), (), (Action.WAKE, Action.CHECK_NAT)),
@@ -131,6 +136,7 @@ class Tunnel:
         self.handshake = Handshake(context.settings, context.epoch)
         self.path = Path(mapping.endpoints, attachment.is_relay, context.settings.failback_s)
         self.path_mtu = PathMtu()
+        self.protection = Protection(context.settings)
         self.session = Session(used_at=now)
         self.rtt: float | None = None  # the latest to the peer's agent, including its queue
         self.heard_at = -NEVER  # the last message of the peer's agent
@@ -157,6 +163,11 @@ class Tunnel:
     def has_output(self) -> bool:
         """Whether actions or probes are waiting."""
         return bool(self._actions) or self.path.has_probes or self.path_mtu.has_probes
+
+    @property
+    def has_key_message(self) -> bool:
+        """Whether an offer or an answer can be sent. They are too long for unproven endpoints."""
+        return self.protection.exchange.is_due and not self.path.is_searching
 
     @property
     def mtu(self) -> int | None:
@@ -192,7 +203,12 @@ class Tunnel:
             return None
         keepalive_s = TRIGGER_KEEPALIVE_S if self.handshake.is_initiating else 0
         prefixes = tuple(self.mapping.prefixes)
-        return PeerEntry(self.path.endpoint, prefixes, keepalive_s, self.handshake.resets)
+        secret = self.protection.interface_key(is_pending=self.phase is Phase.PENDING)
+        return PeerEntry(self.path.endpoint, prefixes, keepalive_s, self.handshake.resets, secret)
+
+    def has_current_keys(self, seal: Seal) -> bool:
+        """Return whether a seal is made of the newest data keys of both ends."""
+        return (seal.own, seal.peer) == (self._own.key, self.mapping.key)
 
     def status(self, now: float) -> PeerStatus:
         """Describe the tunnel for ``wgmap-agent status``."""
@@ -211,6 +227,7 @@ class Tunnel:
             state="silent" if self.is_silent(now) else self.phase,
             name=self.mapping.name or None,
             resets_alone=self.handshake.resets_alone,
+            kind=self.protection.kind if self.phase is Phase.UP else None,
         )
 
     def is_silent(self, now: float) -> bool:
@@ -254,6 +271,8 @@ class Tunnel:
                 self._distrust_session(now, was_up=was_up)
             elif outcome is Action.RETRY:
                 self._retry(now)
+        if Phase.PENDING in outcomes and self.handshake.is_open:  # Otherwise its reset does that.
+            self._offer_key()
 
     def on_mapping(self, now: float, mapping: Mapping) -> None:
         """Process the peer's newest mapping."""
@@ -267,10 +286,10 @@ class Tunnel:
     def on_contact(self) -> None:
         """Cancel the planned lookup of the peer, because a tunnel setup (contact) has begun.
 
-        The message of an ongoing tunnel reset is sent again.
+        The messages of an ongoing reset or key exchange are sent again.
         """
         self._actions.discard(Action.LOOK_UP)
-        self.handshake.repeat_sync()
+        self._repeat_messages()
 
     def on_message(self, now: float) -> None:
         """Record an authentic message of the peer's agent."""
@@ -290,9 +309,9 @@ class Tunnel:
             self._measure_mtu(now)
         # After a switch, an initiation that went to the former endpoint deserves no more time.
         if is_first_rtt and not (has_switched and self.handshake.is_initiating):
-            self.handshake.on_round_trip_measured(now, self.timeout_s())
+            self.handshake.restart_timeout(now, self.timeout_s())
         if has_switched or (was_searching and not self.path.is_searching):
-            self.handshake.repeat_sync()
+            self._repeat_messages()
 
     def on_sync(self, now: float, sync: Sync) -> None:
         """Process the peer's message in the negotiation of a tunnel reset."""
@@ -300,10 +319,38 @@ class Tunnel:
         if agreement.is_request(sync) or self.handshake.state is HandshakeState.STALE:
             self.on(Event.PEER, now)
         resets = self.handshake.resets
-        self.handshake.on_sync(now, sync, self.timeout_s(), is_initiator=self._is_initiator())
+        is_initiator = self._is_initiator() and not self._awaits_key(now)
+        self.handshake.on_sync(now, sync, self.timeout_s(), is_initiator=is_initiator)
         if self.handshake.resets != resets:
             self._counters["handshake_resets_data"] += 1
-            self._on_reset()
+            self._on_reset(now)
+
+    def on_hint(self, now: float, hint: bytes, began_at: float) -> None:
+        """Process the peer's hint at its preshared key, from a contact that ``began_at``."""
+        self.protection.on_hint(now, hint, began_at, is_offerer=self._is_initiator())
+        self._initiate_if_ready(now)
+
+    def on_key_message(self, now: float, kind: int, payload: bytes, began_at: float) -> None:
+        """Process the peer's offer or answer, from a contact that ``began_at``.
+
+        Raises ValueError if it is malformed, or not this peer's to send.
+        """
+        is_answer = kind == MessageType.KEY_ANSWER
+        if is_answer != self._is_initiator():
+            msg = "only the lower data key makes offers"
+            raise ValueError(msg)
+        data_keys = b"".join(sorted((self._own.key, self.mapping.key)))
+        if not self.protection.on_message(now, kind, payload, data_keys, began_at):
+            return
+        self._counters["key_exchanges"] += 1
+        if is_answer:
+            self.path.probe()  # Its hint tells the peer that we have the key.
+        if self.phase is Phase.UP and self.protection.is_outdated:
+            self.on(Event.CLASSICAL, now)
+        elif self.handshake.state is HandshakeState.PASSIVE:
+            self.handshake.restart_timeout(now, self.timeout_s())
+            self.handshake.is_peer_ready |= is_answer and self._is_first_attempt()
+            self._initiate_if_ready(now)
 
     def search(self) -> None:
         """Probe all of the peer's endpoints after our address change, if a NAT or relay is used."""
@@ -313,7 +360,9 @@ class Tunnel:
 
     def on_interface_dump(self, state: PeerState | None, asked: float, now: float) -> None:
         """Process the peer's state, if any, in a WireGuard dump that was requested at ``asked``."""
-        if asked <= max(self.since, self.handshake.changed_at):
+        protection = self.protection
+        rekeyed_at = protection.changed_at if protection.is_outdated else -NEVER
+        if asked <= max(self.since, self.handshake.changed_at, rekeyed_at):
             return  # The dump may be older than our last change of the interface.
         if state is None:
             self.on(Event.LOST, now)
@@ -322,9 +371,14 @@ class Tunnel:
             self.path.on_interface_dump(now, asked, state.endpoint)
         if self.phase is not Phase.PENDING or asked <= self.handshake.changed_at:
             return
-        if self._may_initiate(asked):
-            self.handshake.initiate(now, self.timeout_s())
-        elif self.deadline <= asked:  # Only a dump from after the deadline shows a failure.
+        # The peer's interface drops an initiation until its agent has added us.
+        has_waited = asked >= self.since + self._settings.poll_min_s
+        if has_waited and self._is_first_attempt() and not self.path.is_searching:
+            if not self.handshake.is_peer_ready and self.heard_at < self.since:
+                protection.exchange.repeat()  # The peer's firewall may have dropped the offer too.
+            self.handshake.is_peer_ready = True
+        self._initiate_if_ready(now)
+        if self.deadline <= asked:  # Only a dump from after the deadline shows a failure.
             self.on(Event.TIMEOUT, now)
 
     def adopt(self, now: float, state: PeerState, age_s: float, *, was_up: bool) -> None:
@@ -334,7 +388,12 @@ class Tunnel:
         """
         self.path.endpoint = state.endpoint
         self.session = Session(state, dumped_at=now, established_at=now - age_s, used_at=now)
-        if was_up and age_s < self._settings.expires_s:
+        has_session = age_s < self._settings.expires_s
+        self.protection.adopt(state.preshared_key, was_up=was_up and has_session)
+        if has_session and self.protection.is_required and state.preshared_key is None:
+            self.phase = Phase.UP  # The peer may be sending in that session, so it ends now.
+            self.on(Event.CLASSICAL, now)
+        elif has_session and was_up:
             self.phase = Phase.UP
         else:
             self.handshake.invalidate(now)
@@ -354,6 +413,7 @@ class Tunnel:
         elif phase is Phase.UP:
             self._counters["handshake_completed"] += 1
             self.handshake.complete(now)
+            self.protection.on_session(now)
             self.session.established_at = now
             self.session.unanswered_since = NEVER
             self.is_wanted = False
@@ -378,11 +438,16 @@ class Tunnel:
         resets = self.handshake.resets
         if self.handshake.on_deadline(now, self.timeout_s()):
             self.path.on_handshake_timeout(now, self.handshake.attempts)
+            self.protection.on_retry(now, now - self.since)
             if self._repeats_lookups(now):
                 self._actions.add(Action.LOOK_UP)
         if self.handshake.resets != resets:
             self._counters["handshake_resets_alone"] += 1
-            self._on_reset()
+            self._on_reset(now)
+
+    def _repeat_messages(self) -> None:
+        self.handshake.repeat_sync()
+        self.protection.exchange.repeat()
 
     def _repeats_lookups(self, now: float) -> bool:
         """Return whether each handshake retry of a pending tunnel also sends a new lookup.
@@ -392,21 +457,36 @@ class Tunnel:
         """
         return self.is_wanted or now - self.since < self._settings.handshake_timeout_s / 2
 
-    def _on_reset(self) -> None:
+    def _on_reset(self, now: float) -> None:
         """Record that the peer is removed from the interface, and added with its newest key."""
         self.key = self.mapping.key
         self.session.last_dump = None
+        self.protection.on_reset(now)
+        self._offer_key()  # The answer then comes with the last message of the reset.
 
     def _is_initiator(self) -> bool:
         return self._own.key < self.mapping.key
 
-    def _may_initiate(self, asked: float) -> bool:
-        """Return whether this side may send the initiation of a handshake that follows no reset."""
+    def _is_first_attempt(self) -> bool:
+        """Return whether the handshake that is awaited follows no reset."""
         handshake = self.handshake
-        is_first = handshake.state is HandshakeState.PASSIVE and handshake.changed_at == self.since
-        # The peer's interface drops an initiation until its agent has added us.
-        is_peer_ready = asked >= self.since + self._settings.poll_min_s
-        return is_first and is_peer_ready and self._is_initiator() and not self.path.is_searching
+        return handshake.state is HandshakeState.PASSIVE and handshake.changed_at == self.since
+
+    def _offer_key(self) -> None:
+        if self._is_initiator():
+            self.protection.prepare_handshake()
+        else:  # A new data key of either end may have changed the roles.
+            self.protection.exchange.withdraw()
+
+    def _awaits_key(self, now: float) -> bool:
+        return self.protection.delays_handshake(now, is_peer_heard=self.heard_at >= self.since)
+
+    def _initiate_if_ready(self, now: float) -> None:
+        """Send the initiation if that is our part, the peer is ready, and the key is agreed."""
+        handshake = self.handshake
+        is_ready = handshake.state is HandshakeState.PASSIVE and handshake.is_peer_ready
+        if is_ready and self._is_initiator() and not self._awaits_key(now):
+            handshake.initiate(now, self.timeout_s())
 
     def _on_activity(self, now: float, activity: Activity) -> None:
         # A NAT that restarts cuts off a host that only answers, although it misses no reply.
@@ -416,9 +496,16 @@ class Tunnel:
             self._pause_at = NEVER
             self.on(Event.PAUSED, now)
         if activity.has_handshake and self.handshake.is_open:
-            self.on(Event.SESSION, now)
+            self.on(Event.CLASSICAL if self.protection.is_outdated else Event.SESSION, now)
+        elif self.protection.is_outdated and self.handshake.is_open:
+            self.protection.is_exposed = False  # Any later handshake needs the key.
         if self.phase is Phase.UP:
             self._check_session(now)
+        is_in_use = activity.has_handshake or activity.received
+        if self.phase is Phase.UP and is_in_use and self.protection.take_check(now):
+            self.path.probe()
+            if self.protection.checks > DIRECT_CHECKS:
+                self._actions.add(Action.REVALIDATE)
         if activity.sent > MIN_MTU:
             self._measure_mtu(now)
 

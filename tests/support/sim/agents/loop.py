@@ -15,7 +15,7 @@ from wgmap.internet import DEFAULT_ROUTES
 from wgmap.protocol.assignments import ReportAnswer
 from wgmap.protocol.parts import Reassembly
 from wgmap.wg.interface import InterfaceState, PeerConfig
-from wgmap.wg.keys import PublicKey
+from wgmap.wg.keys import NO_PRESHARED_KEY, PublicKey
 from wgmap_agent.assignment.assignments import Assignments
 from wgmap_agent.assignment.membership import Role
 from wgmap_agent.core.agent import Agent
@@ -250,10 +250,11 @@ def _peer_configs(key: PublicKey, old: PeerEntry | None, new: PeerEntry | None) 
     remove = PeerConfig(key, remove=True)
     if new is None:
         return [remove]
+    secret = new.preshared_key or NO_PRESHARED_KEY
+    config = PeerConfig(key, new.endpoint, new.prefixes, new.keepalive_s, preshared_key=secret)
     if old is None or old.reset != new.reset:
-        return [remove, PeerConfig(key, new.endpoint, new.prefixes, new.keepalive_s)]
-    endpoint = new.endpoint if new.endpoint != old.endpoint else None
-    return [PeerConfig(key, endpoint, new.prefixes, new.keepalive_s)]
+        return [remove, config]
+    return [config if new.endpoint != old.endpoint else replace(config, endpoint=None)]
 
 
 def _wake(wireguard: WireGuardInterface, key: PublicKey) -> None:

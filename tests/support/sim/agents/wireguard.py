@@ -34,7 +34,7 @@ from wgmap.addresses import Endpoint, IPAddress, IPNetwork
 from wgmap.lisp.messages import LISP_PORT
 from wgmap.protocol.parts import PACKET_BYTES
 from wgmap.wg.interface import InterfaceState, PeerConfig, PeerState
-from wgmap.wg.keys import PublicKey
+from wgmap.wg.keys import NO_PRESHARED_KEY, PresharedKey, PublicKey
 
 # From the WireGuard paper, sections 6.1 to 6.5.
 REKEY_TIMEOUT_S = 5.0
@@ -72,6 +72,7 @@ class Message(NamedTuple):
     payload: Payload | None = None
     initiation: int = 0  # the initiation that a response answers
     recipient: PublicKey | None = None  # the key for which an initiation was made
+    preshared_key: PresharedKey | None = None  # with which a response was made
 
 
 @dataclass(slots=True, eq=False)
@@ -82,6 +83,7 @@ class Peer:
     endpoint: Endpoint | None = None
     allowed_ips: tuple[IPNetwork, ...] = ()
     keepalive_s: int = 0
+    preshared_key: PresharedKey | None = None
     source: IPAddress | None = None  # our address at which its last packet arrived
     source_stale_until: float = -inf
     staged: deque[Payload] = field(default_factory=lambda: deque(maxlen=MAX_STAGED))
@@ -141,6 +143,7 @@ class WireGuardInterface:
         self.socket_capacity: int | None = None
         self.removals = 0
         self.removed_peers: list[Peer] = []
+        self.classical_sessions = 0  # that it has initiated without a preshared key
         self.unreadable = 0
         self._machine = machine
         self._world = machine.world
@@ -187,6 +190,7 @@ class WireGuardInterface:
                 peer.last_handshake,
                 peer.rx_bytes,
                 peer.tx_bytes,
+                peer.preshared_key,
             )
             for peer in self.peers.values()
         }
@@ -209,6 +213,8 @@ class WireGuardInterface:
             peer.persistent_keepalive_timer.cancel()
 
     def _update(self, peer: Peer, change: PeerConfig) -> None:
+        if (secret := change.preshared_key) is not None:
+            peer.preshared_key = None if secret == NO_PRESHARED_KEY else secret
         if change.endpoint is not None:
             peer.endpoint = change.endpoint
             peer.source = None
@@ -362,12 +368,17 @@ class WireGuardInterface:
         peer.previous = None
         peer.next = next(self._world.serial_numbers)
         peer.handshake_sent_at = now
-        self._transmit(peer, Message("response", self.key, peer.next, initiation=message.number))
+        response = Message("response", self.key, peer.next, initiation=message.number)
+        self._transmit(peer, response._replace(preshared_key=peer.preshared_key))
 
     def _on_response(self, peer: Peer, datagram: Datagram, message: Message) -> None:
         if message.initiation != peer.sent_initiation:
             self._log("drops a response to an unknown initiation")
             return
+        if message.preshared_key != peer.preshared_key:
+            self._log("drops a response with another preshared key")
+            return
+        self.classical_sessions += peer.preshared_key is None
         self._on_authenticated(peer, datagram)
         peer.sent_initiation = None
         if peer.next is not None:  # An unconfirmed session is kept, but only for receiving.
