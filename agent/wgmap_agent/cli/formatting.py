@@ -253,6 +253,8 @@ def format_full_status(status: Json) -> str:
             transfer = f"{format_size(peer['rx'])} received, {format_size(peer['tx'])} sent"
             lines.append(f"  transfer: {transfer}")
         lines.append(f"  state: {peer['state']}")
+        if kind := peer.get("kind"):
+            lines.append(f"  key exchange: {kind}")
         if peer.get("signed"):
             lines.append("  signed: yes")
     return f"{_format_health(status)}\n\n{_join_with_bold_labels(lines)}"

@@ -296,6 +296,8 @@ def _tunnel_steps(peer: PeerStatus | None) -> list[Step]:
     handshake = "no handshake yet" if age is None else f"last handshake {age:.0f} s ago"
     traffic = f"{peer.rx or 0} bytes received, {peer.tx or 0} sent"
     tunnel = f"{peer.state}: {_STATES[peer.state]}; {handshake}, {traffic}"
+    if peer.kind is not None:
+        tunnel += f"; {peer.kind} key exchange"
     identity = f"{peer.name}, {peer.key}" if peer.name else peer.key
     return [
         ("peer", True, f"{identity} at {peer.endpoint or 'an unknown endpoint'}"),

@@ -41,6 +41,7 @@ COUNTERS = (
     ),
     MetricSpec("icmp_unreachable_rate_limited", "ICMP errors suppressed by the rate limit."),
     MetricSpec("icmp_unreachable_sent", "ICMP errors sent for undeliverable packets."),
+    MetricSpec("key_exchanges", "Preshared keys that were agreed with peers, by ML-KEM."),
     MetricSpec("lookup_cache_hits", "Lookups answered from the cache: no map server answered."),
     MetricSpec("lookup_by_name", "DNS queries that were also the lookup of a contact."),
     MetricSpec("lookup_hedged", "Lookups sent to a second map server because the first is slow."),
@@ -104,6 +105,13 @@ COUNTERS = (
         "1 while `cache.enforce_max_age` has ended the rights of peers or devices.",
         is_gauge=True,
         name="rights_expired",
+    ),
+    MetricSpec(
+        "now.sessions_",
+        "Tunnels that are up, by their key exchange: `hybrid` (post-quantum) or `classical`.",
+        "kind",
+        is_gauge=True,
+        name="sessions",
     ),
     MetricSpec(
         "now.unconfirmed_peers",

@@ -96,11 +96,14 @@ class Protection:
             return self._random_key
         return exchange.key
 
-    def delays_handshake(self, now: float, *, is_peer_heard: bool) -> bool:
-        """Return whether our initiation should wait for the answer to our offer."""
+    def delays_handshake(self, now: float, wait_s: float, *, is_heard: bool) -> bool:
+        """Return whether our initiation should wait for the answer to our offer.
+
+        It waits only ``wait_s`` unless the peer ``is_heard`` in this setup, and takes part.
+        """
         exchange = self.exchange
-        is_expected = self.is_required or (is_peer_heard and exchange.is_peer_capable is True)
-        is_late = now >= self._offered_at + self._settings.answer_wait_s
+        is_expected = self.is_required or (is_heard and exchange.is_peer_capable is True)
+        is_late = now >= self._offered_at + wait_s
         return exchange.is_offering and (is_expected or not is_late)
 
     def take_message(self, now: float) -> tuple[MessageType, bytes]:

@@ -140,7 +140,7 @@ class Tunnel:
         self.session = Session(used_at=now)
         self.rtt: float | None = None  # the latest to the peer's agent, including its queue
         self.heard_at = -NEVER  # the last message of the peer's agent
-        self.setup_s = 0.0  # how long the tunnel was last pending
+        self.setup_s = 0.0  # how long its last setup took
         self.is_wanted = False  # This host has had packets for the peer since it was last up.
         # The IP versions that the peer forwards as an exit, by its last acknowledgement, if any.
         self.exit_versions: frozenset[int] | None = None
@@ -403,7 +403,10 @@ class Tunnel:
     def _enter(self, phase: Phase, now: float) -> None:
         if phase is Phase.UP and self.phase is Phase.PENDING:
             self._own.setups.observe(now - self.since)
-            self.setup_s = now - self.since
+            # The initiator has waited in vain for an answer, which says nothing about the RTT.
+            has_waited = self.protection.is_enabled and self.heard_at < self.since
+            idle_s = self._settings.answer_wait_s if has_waited else 0.0
+            self.setup_s = max(0.0, now - self.since - idle_s)
         self.phase = phase
         self.since = now
         if phase is Phase.PENDING:
@@ -479,7 +482,9 @@ class Tunnel:
             self.protection.exchange.withdraw()
 
     def _awaits_key(self, now: float) -> bool:
-        return self.protection.delays_handshake(now, is_peer_heard=self.heard_at >= self.since)
+        # Our initiation must arrive before the peer's timeout, at which it would cross the peer's.
+        wait_s = min(self._settings.answer_wait_s, self.timeout_s() / 2)
+        return self.protection.delays_handshake(now, wait_s, is_heard=self.heard_at >= self.since)
 
     def _initiate_if_ready(self, now: float) -> None:
         """Send the initiation if that is our part, the peer is ready, and the key is agreed."""

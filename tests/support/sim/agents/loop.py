@@ -252,7 +252,9 @@ def _peer_configs(key: PublicKey, old: PeerEntry | None, new: PeerEntry | None) 
         return [remove]
     secret = new.preshared_key or NO_PRESHARED_KEY
     config = PeerConfig(key, new.endpoint, new.prefixes, new.keepalive_s, preshared_key=secret)
-    if old is None or old.reset != new.reset:
+    if old is None:
+        return [config]
+    if old.reset != new.reset:
         return [remove, config]
     return [config if new.endpoint != old.endpoint else replace(config, endpoint=None)]
 
