@@ -90,7 +90,8 @@ class KeyExchange:
     is_settled: bool = False
     is_offering: bool = False
     is_due: bool = False  # Our offer or answer is to be sent.
-    number: int = 0  # of the newest offer, whoever made it
+    offered: int = 0  # the number of our last offer
+    received: int = 0  # the greatest number of the peer's offers
     answered: bytes = b""  # the digest of the last offer that we answered
     message: bytes = field(default=b"", repr=False)  # our offer or answer, until it has arrived
     private_key: bytes = field(default=b"", repr=False)
@@ -126,15 +127,18 @@ class KeyExchange:
         if self.is_offering:
             self._close()
 
-    def take_message(self) -> tuple[MessageType, bytes]:
-        """Return the message that is due. Send it only after the interface has ``key``."""
+    def take_message(self, clock: int) -> tuple[MessageType, bytes]:
+        """Return the message that is due. Send it only after the interface has ``key``.
+
+        ``clock`` grows across restarts, and numbers a new offer.
+        """
         self.is_due = False
         if not self.is_offering:
             return MessageType.KEY_ANSWER, self.message
         if not self.message:  # The key pair is made this late so that no early packet waits for it.
             self.private_key, public_key = self.kem.generate()
-            self.number += 1
-            self.message = (self.number % 256**_NUMBER_BYTES).to_bytes(_NUMBER_BYTES) + public_key
+            self.offered = max(self.offered + 1, clock)
+            self.message = self.offered.to_bytes(_NUMBER_BYTES) + public_key
         return MessageType.KEY_OFFER, self.message
 
     def on_offer(self, offer: bytes, data_keys: bytes, *, is_recent: bool) -> None:
@@ -143,10 +147,10 @@ class KeyExchange:
         number = int.from_bytes(offer[:_NUMBER_BYTES])
         if digest == self.answered:
             self.is_due |= bool(self.message)
-        elif number >= self.number or is_recent:  # A peer that has restarted counts anew.
+        elif number > self.received or is_recent:  # The peer's clock may have been set back.
             secret, ciphertext = self.kem.encapsulate(offer[_NUMBER_BYTES:])
             self._agree(secret, digest + ciphertext)
-            self.number = number
+            self.received = max(self.received, number)
             self.answered = digest
             self.message = digest + ciphertext
             self.is_due = True

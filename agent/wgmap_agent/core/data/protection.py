@@ -39,8 +39,10 @@ class SessionKind(StrEnum):
 class Protection:
     """The preshared key of the tunnel to one peer."""
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, settings: Settings, epoch: float) -> None:
+        """Start without a key. ``epoch`` is the wall time at which ``now`` was 0."""
         self._settings = settings
+        self._epoch = epoch
         self.is_enabled = settings.post_quantum != "off"
         self.is_required = settings.post_quantum == "required"
         self.exchange = KeyExchange(_KEM)
@@ -110,7 +112,7 @@ class Protection:
         """Return the offer or answer that is due, and record that it was sent."""
         if not self.exchange.message:
             self._offered_at = now
-        return self.exchange.take_message()
+        return self.exchange.take_message(int(1e6 * (self._epoch + now)))
 
     def take_check(self, now: float) -> bool:
         """Return whether to probe the peer of an established tunnel for its key, and record it."""

@@ -136,7 +136,7 @@ class Tunnel:
         self.handshake = Handshake(context.settings, context.epoch)
         self.path = Path(mapping.endpoints, attachment.is_relay, context.settings.failback_s)
         self.path_mtu = PathMtu()
-        self.protection = Protection(context.settings)
+        self.protection = Protection(context.settings, context.epoch)
         self.session = Session(used_at=now)
         self.rtt: float | None = None  # the latest to the peer's agent, including its queue
         self.heard_at = -NEVER  # the last message of the peer's agent

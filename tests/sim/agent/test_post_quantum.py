@@ -1,0 +1,293 @@
+"""Tunnels between agents get a preshared key from ML-KEM, and no fault locks the two ends out.
+
+An agent with ``post_quantum="off"`` sends and reads what release 0.3 does, and like that release
+it keeps a key that it finds in the kernel until the next reset.
+"""
+
+from collections.abc import Iterable
+
+import pytest
+
+from support.lanes import slow
+from support.sim.agents.host import Host
+from support.sim.agents.lab import ROUNDING_S, Lab
+from support.sim.agents.network import ALWAYS, Datagram, Fault
+from wgmap_agent.core.data.early_crypto import PROBE_NUMBER, MessageType, read_header
+from wgmap_agent.core.settings import PostQuantum, Settings
+
+each_delay = pytest.mark.parametrize("delay", [0.0, 0.02])
+each_order = pytest.mark.parametrize("reverse", [False, True])  # True: Alice has the higher key
+EXPIRY_S = 200.0  # of an unused session
+LONG_MESSAGES = "early.offer", "early.key"
+
+
+def start(
+    delay: float,
+    reverse: bool,
+    modes: tuple[PostQuantum, PostQuantum] = ("on", "on"),
+    *,
+    seed: int = 0,
+    is_signed: bool = False,
+) -> tuple[Lab, Host, Host]:
+    lab = Lab(delay=delay, agents=0, servers=1, has_relays=False, seed=seed, is_signed=is_signed)
+    alice = lab.add_host(2 if reverse else 1, settings=Settings(post_quantum=modes[0]))
+    bob = lab.add_host(1 if reverse else 2, settings=Settings(post_quantum=modes[1]))
+    lab.start()
+    return lab, alice, bob
+
+
+def connect(lab: Lab, alice: Host, bob: Host, seconds: int = 2) -> None:
+    """Send pings for some time, and assert that all are answered."""
+    pings = alice.app.ping_every(0.1, bob.eid, 10 * seconds)
+    lab.run(seconds + 2)
+    assert set(pings) <= alice.app.answered.keys(), lab.trace()
+
+
+def restart(host: Host, mode: PostQuantum) -> None:
+    host.settings = Settings(post_quantum=mode)
+    host.start()
+
+
+def outcome(alice: Host, bob: Host) -> str:
+    """Return the tunnel's kind, after asserting that both interfaces and statuses agree."""
+    [key] = {peer.preshared_key for host in (alice, bob) for peer in host.data.peers.values()}
+    kind = "classical" if key is None else "hybrid"
+    for host in alice, bob:
+        assert [peer.kind for peer in host.status().peers] == [kind], host.world.format_log()
+        assert host.counter(f"now.sessions_{kind}") == 1
+    return kind
+
+
+def classical_sessions(lab: Lab) -> int:
+    return sum(host.data.classical_sessions for host in lab.hosts)
+
+
+def classical_packets(sent: Iterable[tuple[object, object, Datagram]]) -> int:
+    contents = (datagram.content for _, _, datagram in sent)
+    headers = filter(None, (read_header(each) for each in contents if isinstance(each, bytes)))
+    return sum(each.type == MessageType.PACKET and each.number != PROBE_NUMBER for each in headers)
+
+
+@pytest.mark.parametrize("delay", [0.0, 0.02, 0.15])
+@each_order
+@pytest.mark.parametrize("is_signed", [False, True])
+def test_strangers_get_a_hybrid_tunnel_and_their_first_reply_as_early_as_before(
+    delay: float, reverse: bool, is_signed: bool
+) -> None:
+    lab, alice, bob = start(delay, reverse, is_signed=is_signed)
+    assert lab.time_ping(alice, bob) <= lab.first_contact_s + ROUNDING_S
+    lab.run(3)
+    assert outcome(alice, bob) == "hybrid"
+    assert (classical_sessions(lab), lab.resets()) == (0, 0)
+    assert alice.counter("key_exchanges") == bob.counter("key_exchanges") == 1
+
+
+@each_delay
+@each_order
+def test_known_peers_send_no_classical_packet_even_after_a_restart(
+    delay: float, reverse: bool
+) -> None:
+    lab, alice, bob = start(delay, reverse)
+    connect(lab, alice, bob)
+    former_key = alice.data.peers[bob.data_key].preshared_key
+    sent = lab.network.capture()
+    bob.start()
+    connect(lab, alice, bob)
+    assert alice.data.peers[bob.data_key].preshared_key == former_key
+    lab.run(EXPIRY_S)
+    assert lab.time_ping(alice, bob) <= lab.first_contact_s + ROUNDING_S
+    lab.run(2)
+    assert outcome(alice, bob) == "hybrid"
+    assert alice.data.peers[bob.data_key].preshared_key != former_key
+    assert classical_packets(sent) == classical_sessions(lab) == 0
+
+
+@each_delay
+@each_order
+@pytest.mark.parametrize("other", ["on", "required"])
+def test_a_host_that_requires_it_sends_no_classical_packet(
+    delay: float, reverse: bool, other: PostQuantum
+) -> None:
+    lab, alice, bob = start(delay, reverse, ("required", other))
+    sent = lab.network.capture()
+    connect(lab, alice, bob)
+    assert outcome(alice, bob) == "hybrid"
+    assert classical_packets(sent) == classical_sessions(lab) == 0
+
+
+@each_order
+@pytest.mark.parametrize("obstacle", ["off", "early", *LONG_MESSAGES])
+def test_a_host_that_requires_it_gets_no_classical_tunnel_and_says_why(
+    reverse: bool, obstacle: str
+) -> None:
+    lab, alice, bob = start(0.02, reverse, ("required", "off" if obstacle == "off" else "on"))
+    lab.network.faults.append(Fault(obstacle, count=ALWAYS))
+    alice.app.ping_every(0.5, bob.eid, 60)
+    bob.app.ping_every(0.5, alice.eid, 60)
+    lab.run(35)
+    assert not (alice.app.received or bob.app.received or classical_sessions(lab))
+    [problem] = alice.status().problems
+    assert "post-quantum" in problem.what + problem.fix
+
+
+@each_order
+def test_a_classical_session_ends_when_a_host_begins_to_require_a_hybrid_one(reverse: bool) -> None:
+    lab, alice, bob = start(0.02, reverse, ("on", "off"))
+    connect(lab, alice, bob)
+    restart(alice, "required")
+    lab.run(1)
+    pings = bob.app.ping_every(0.1, alice.eid, 50)
+    lab.run(10)
+    assert set(pings).isdisjoint(alice.app.received)
+
+
+@each_delay
+@each_order
+@pytest.mark.parametrize("modes", [("on", "off"), ("off", "on")])
+def test_a_peer_that_takes_no_part_gets_a_classical_tunnel_until_it_is_upgraded(
+    delay: float, reverse: bool, modes: tuple[PostQuantum, PostQuantum]
+) -> None:
+    lab, alice, bob = start(delay, reverse, modes)
+    assert lab.time_ping(alice, bob) <= lab.first_contact_s + ROUNDING_S
+    connect(lab, alice, bob)
+    assert (outcome(alice, bob), lab.resets()) == ("classical", 0)
+    lab.after(1, restart, alice if modes[0] == "off" else bob, "on")
+    connect(lab, alice, bob, 6)
+    assert outcome(alice, bob) == "hybrid"
+
+
+@each_order
+def test_a_tunnel_becomes_hybrid_when_both_agents_are_upgraded_at_once(reverse: bool) -> None:
+    """Neither can read the other's probes until a server has notified it."""
+    lab, alice, bob = start(0.02, reverse, ("off", "off"))
+    connect(lab, alice, bob)
+    restart(alice, "on")
+    restart(bob, "on")
+    connect(lab, alice, bob, 15)
+    assert outcome(alice, bob) == "hybrid"
+
+
+@each_order
+def test_a_rollback_loses_no_packet_at_a_rekey_or_after_the_sessions_end(reverse: bool) -> None:
+    lab, alice, bob = start(0.02, reverse)
+    connect(lab, alice, bob)
+    restart(bob, "off")
+    alice.start()
+    alice.app.ping_every(2.0, bob.eid, 100)
+    lab.run(200 + EXPIRY_S)
+    assert (len(alice.app.unanswered), lab.resets()) == (0, 0)
+    connect(lab, alice, bob)
+    assert outcome(alice, bob) == "hybrid", "both interfaces still have the key"
+    bob.rotate(107)
+    connect(lab, alice, bob, 4)
+    assert outcome(alice, bob) == "classical"
+
+
+@each_delay
+@each_order
+def test_a_peer_that_has_lost_the_key_answers_one_round_trip_later(
+    delay: float, reverse: bool
+) -> None:
+    lab, alice, bob = start(delay, reverse)
+    connect(lab, alice, bob)
+    lab.run(EXPIRY_S)
+    bob.reboot()
+    lab.run(5)
+    assert lab.time_ping(alice, bob) <= lab.first_contact_s + 2 * delay + ROUNDING_S, lab.trace()
+    lab.run(2)
+    assert (outcome(alice, bob), classical_sessions(lab)) == ("hybrid", 0)
+
+
+@each_order
+@pytest.mark.parametrize("lost", LONG_MESSAGES)
+@pytest.mark.parametrize("count", [1, 2, 4])
+def test_lost_offers_or_answers_cause_no_classical_session(
+    reverse: bool, lost: str, count: int
+) -> None:
+    lab, alice, bob = start(0.02, reverse)
+    lab.network.faults.append(Fault(lost, count=count))
+    connect(lab, alice, bob, 4)
+    assert (outcome(alice, bob), classical_sessions(lab)) == ("hybrid", 0)
+
+
+@each_order
+@pytest.mark.parametrize("late_ms", range(20, 200, 30))
+def test_a_classical_session_is_replaced_when_the_delayed_offer_arrives(
+    reverse: bool, late_ms: int
+) -> None:
+    """Both ends then have the same key, but their session was made without it."""
+    lab, alice, bob = start(0.02, reverse)
+    lab.network.faults.append(Fault("early", delay_s=late_ms / 1000, count=ALWAYS))
+    alice.app.ping_every(0.1, bob.eid, 50)
+    lab.run(8)
+    assert outcome(alice, bob) == "hybrid"
+    assert bool(lab.resets()) or not classical_sessions(lab)
+    assert not alice.app.unanswered
+
+
+@each_order
+@pytest.mark.parametrize("blocked", ["early", *LONG_MESSAGES])
+@pytest.mark.parametrize("source", [None, "a1", "a2"])
+def test_peers_with_different_keys_get_a_tunnel_although_the_exchange_is_blocked(
+    reverse: bool, blocked: str, source: str | None
+) -> None:
+    lab, alice, bob = start(0.02, reverse)
+    connect(lab, alice, bob)
+    lab.network.faults.append(Fault(blocked, source=source, count=ALWAYS))
+    bob.reboot()
+    lab.run(5)
+    bob.app.ping_every(0.5, alice.eid, 200)
+    lab.run(1)
+    lab.wait_until(lab.is_up, 45)
+    lab.network.faults.clear()
+    lab.run(60)
+    assert outcome(alice, bob) == "hybrid"
+
+
+@each_order
+def test_a_peer_whose_agent_is_stopped_is_reached_with_the_key_in_its_kernel(reverse: bool) -> None:
+    lab, alice, bob = start(0.02, reverse)
+    connect(lab, alice, bob)
+    bob.stop()
+    lab.run(EXPIRY_S)
+    assert lab.time_ping(alice, bob) < 1
+    assert classical_sessions(lab) == 0
+
+
+@each_delay
+@each_order
+@pytest.mark.parametrize("new_keys", [(0, 107), (107, 108), (108, 107)])
+def test_rotations_that_swap_the_roles_renew_the_key(
+    delay: float, reverse: bool, new_keys: tuple[int, int]
+) -> None:
+    lab, alice, bob = start(delay, reverse, ("required", "on"))
+    connect(lab, alice, bob)
+    former_key = alice.data.peers[bob.data_key].preshared_key
+    alice.rotate(new_keys[0])
+    bob.rotate(new_keys[1])
+    alice.app.ping_every(0.1, bob.eid, 40)
+    lab.run(6)
+    assert (outcome(alice, bob), classical_sessions(lab)) == ("hybrid", 0)
+    assert alice.data.peers[bob.data_key].preshared_key != former_key
+
+
+def test_a_key_that_another_program_removes_is_restored() -> None:
+    lab, alice, bob = start(0.02, reverse=False)
+    connect(lab, alice, bob)
+    alice.data.peers[bob.data_key].preshared_key = None
+    lab.run(2)
+    assert outcome(alice, bob) == "hybrid"
+
+
+@pytest.mark.parametrize("seed", [0, 1, *slow(*range(2, 12))])
+def test_losses_rotations_restarts_and_reboots_leave_both_ends_with_the_same_key(seed: int) -> None:
+    lab, alice, bob = start(0.02, reverse=bool(seed % 2), seed=seed)
+    lab.checks_invariants = False
+    lab.network.loss = 0.1
+    lab.network.jitter_s = 0.03
+    victim = lab.hosts[seed // 2 % 2]
+    for fault in lambda: None, lambda: victim.rotate(100 + seed), victim.start, victim.reboot:
+        fault()
+        alice.app.ping_every(0.2, bob.eid, 200)
+        lab.run(40)
+        assert outcome(alice, bob) == "hybrid"
