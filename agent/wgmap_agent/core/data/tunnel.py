@@ -146,6 +146,7 @@ class Tunnel:
         self.exit_versions: frozenset[int] | None = None
         self._actions: set[Phase | Action] = set()
         self._revalidated_at = -NEVER
+        self._contested_at = -NEVER  # the first of the peer's recent contacts while we are up
         self._pause_at = NEVER  # unless more data arrives by then
         # when the peer's CPU share will have covered the work that it caused
         self._paid_until = 0.0
@@ -257,6 +258,8 @@ class Tunnel:
         if event is Event.TIMEOUT and self.phase is Phase.PENDING and is_hopeless:
             self._counters["tunnel_setup_timed_out"] += 1
             event = Event.WITHDRAWN
+        if event is Event.CONTACT and self.phase is Phase.UP and self._is_peer_locked_out(now):
+            event = Event.PEER
         if event is Event.PACKET and self.phase is Phase.PENDING and not self._repeats_lookups(now):
             self._actions.add(Action.LOOK_UP)  # The peer may have closed its end meanwhile.
         self.is_wanted |= event is (Event.LOST if self.phase is Phase.UP else Event.PACKET)
@@ -469,6 +472,18 @@ class Tunnel:
 
     def _is_initiator(self) -> bool:
         return self._own.key < self.mapping.key
+
+    def _is_peer_locked_out(self, now: float) -> bool:
+        """Record a contact while we are up; return whether the peer has long tried in vain.
+
+        If it has lost the preshared key and its messages are blocked, only its lookups reach us.
+        """
+        if self.protection.exchange.key is None:
+            return False
+        alive_at = max(self.heard_at, self.session.established_at, now - self._settings.lost_s)
+        if self._contested_at <= alive_at:
+            self._contested_at = now
+        return now - self._contested_at > self._settings.consent_timeout_s
 
     def _is_first_attempt(self) -> bool:
         """Return whether the handshake that is awaited follows no reset."""

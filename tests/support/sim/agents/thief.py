@@ -22,7 +22,7 @@ from wgmap.lisp import codec
 from wgmap.lisp.messages import BEGINS, NOTIFIES, Locator, MapNotify, MapReply, Record
 from wgmap.protocol import trust
 from wgmap.wg.interface import PeerConfig
-from wgmap_agent.core.data.early_crypto import MessageType, Secrets, read_header
+from wgmap_agent.core.data.early_crypto import PROBE_NUMBER, MessageType, Secrets, read_header
 from wgmap_agent.core.packet import read_addresses
 
 ADDRESS = ip_address("192.0.2.99")
@@ -142,8 +142,10 @@ class Thief(Machine):
         self, target: Host, endpoint: Endpoint, source: IPAddress, contact: int
     ) -> None:
         [seal] = self._secrets.seals(contact, target.data.key, asked=True)
-        message = seal.seal(MessageType.PACKET, 1, self._packet(source, target, "early"))
-        self.send_udp("early.packet", DATA_PORT, endpoint, message, len(message))
+        # A probe without a hint makes the target give up a preshared key that the thief lacks.
+        for number, content in (1, self._packet(source, target, "early")), (PROBE_NUMBER, b""):
+            message = seal.seal(MessageType.PACKET, number, content)
+            self.send_udp("early.packet", DATA_PORT, endpoint, message, len(message))
 
     def _send_through_tunnel(self, target: Host, endpoint: Endpoint, source: IPAddress) -> None:
         peer = PeerConfig(target.data.key, endpoint, target.prefixes)
@@ -165,7 +167,7 @@ class Thief(Machine):
 
     def _read_early(self, message: bytes) -> None:
         header = read_header(message)
-        if header is None or header.type != MessageType.PACKET:
+        if header is None or header.type != MessageType.PACKET or header.number == PROBE_NUMBER:
             return
         for host in self._hosts:
             for asked in (False, True):
