@@ -240,24 +240,28 @@ def format_full_status(status: Json) -> str:
             lines.append(f"  round trip: {server['rtt_ms']:.1f} ms")
         lines.append(f"  last response: {_format_age(server['last_response_s'])}")
     for peer in status["peers"]:
-        lines += [
-            "",
-            f"peer: {peer_label(peer)}",
-            f"  key: {peer['key']}",
-            f"  endpoint: {peer['endpoint'] or '(none)'} ({peer['path']})",
-            f"  allowed ips: {', '.join(peer['eids']) or '(none)'}",
-        ]
-        if peer["last_handshake_s"] is not None:
-            lines.append(f"  latest handshake: {_format_age(peer['last_handshake_s'])}")
-        if peer["rx"] is not None and peer["tx"] is not None:
-            transfer = f"{format_size(peer['rx'])} received, {format_size(peer['tx'])} sent"
-            lines.append(f"  transfer: {transfer}")
-        lines.append(f"  state: {peer['state']}")
-        if kind := peer.get("kind"):
-            lines.append(f"  key exchange: {kind}")
-        if peer.get("signed"):
-            lines.append("  signed: yes")
+        lines += ["", *_peer_lines(peer)]
     return f"{_format_health(status)}\n\n{_join_with_bold_labels(lines)}"
+
+
+def _peer_lines(peer: Json) -> list[str]:
+    lines = [
+        f"peer: {peer_label(peer)}",
+        f"  key: {peer['key']}",
+        f"  endpoint: {peer['endpoint'] or '(none)'} ({peer['path']})",
+        f"  allowed ips: {', '.join(peer['eids']) or '(none)'}",
+    ]
+    if peer["last_handshake_s"] is not None:
+        lines.append(f"  latest handshake: {_format_age(peer['last_handshake_s'])}")
+    if peer["rx"] is not None and peer["tx"] is not None:
+        transfer = f"{format_size(peer['rx'])} received, {format_size(peer['tx'])} sent"
+        lines.append(f"  transfer: {transfer}")
+    lines.append(f"  state: {peer['state']}")
+    if kind := peer.get("kind"):
+        lines.append(f"  key exchange: {kind}")
+    if peer.get("signed"):
+        lines.append("  signed: yes")
+    return lines
 
 
 def _tls_lines(server: Json) -> list[str]:

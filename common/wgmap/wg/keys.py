@@ -2,7 +2,6 @@
 
 import base64
 import binascii
-import secrets
 from dataclasses import dataclass, field
 from typing import Self
 
@@ -85,11 +84,6 @@ class PresharedKey:
     """The symmetric key that two peers mix into their handshakes; ``repr`` never shows it."""
 
     secret: bytes = field(repr=False)  # 32 bytes
-
-    @classmethod
-    def generate(cls) -> Self:
-        """Generate a key from the operating system's random source."""
-        return cls(secrets.token_bytes(KEY_BYTES))
 
     @classmethod
     def parse(cls, text: str) -> Self:

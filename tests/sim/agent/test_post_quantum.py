@@ -4,7 +4,7 @@ An agent with ``post_quantum="off"`` sends and reads what release 0.3 does, and 
 it keeps a key that it finds in the kernel until the next reset.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 import pytest
 
@@ -125,7 +125,7 @@ def test_a_host_that_requires_it_gets_no_classical_tunnel_and_says_why(
     alice.app.ping_every(0.5, bob.eid, 60)
     bob.app.ping_every(0.5, alice.eid, 60)
     lab.run(35)
-    assert not (alice.app.received or bob.app.received or classical_sessions(lab))
+    assert len(alice.app.received) == len(bob.app.received) == classical_sessions(lab) == 0
     [problem] = alice.status().problems
     assert "post-quantum" in problem.what + problem.fix
 
@@ -286,7 +286,8 @@ def test_losses_rotations_restarts_and_reboots_leave_both_ends_with_the_same_key
     lab.network.loss = 0.1
     lab.network.jitter_s = 0.03
     victim = lab.hosts[seed // 2 % 2]
-    for fault in lambda: None, lambda: victim.rotate(100 + seed), victim.start, victim.reboot:
+    faults: list[Callable[[], None]] = [lambda: None, lambda: victim.rotate(100 + seed)]
+    for fault in *faults, victim.start, victim.reboot:
         fault()
         alice.app.ping_every(0.2, bob.eid, 200)
         lab.run(40)

@@ -13,9 +13,10 @@ is *hybrid* if its handshake used such a key besides X25519, and otherwise *clas
   the key that it found in the kernel after a rollback.
 """
 
+import secrets
 from enum import StrEnum
 
-from wgmap.wg.keys import PresharedKey
+from wgmap.wg.keys import KEY_BYTES, PresharedKey
 from wgmap_agent.core.data.early_crypto import MessageType
 from wgmap_agent.core.data.handshake import ALONE_RETRY_S
 from wgmap_agent.core.data.key_exchange import KeyExchange, MlKem
@@ -94,7 +95,7 @@ class Protection:
         if self._is_suspended:
             return None
         if exchange.key is None and (self.is_required or (is_pending and exchange.is_peer_capable)):
-            self._random_key = self._random_key or PresharedKey.generate()
+            self._random_key = self._random_key or PresharedKey(secrets.token_bytes(KEY_BYTES))
             return self._random_key
         return exchange.key
 
