@@ -6,8 +6,11 @@ tests/sim/test_gateways.py has the gateway's decisions.
 """
 
 import asyncio
+import base64
 import json
+import os
 import re
+import signal
 import socket
 import time
 from collections.abc import Callable, Iterator
@@ -28,7 +31,8 @@ from wgmap.addresses import Endpoint
 from wgmap.clock import wall_time
 from wgmap.net.rawport import build_packet
 from wgmap.protocol.devices import GATEWAY_PORT
-from wgmap.wg.keys import PrivateKey, PublicKey
+from wgmap.wg.keys import PresharedKey, PrivateKey, PublicKey
+from wgmap_agent.cli.config_file import set_option
 from wgmap_agent.gateway import table
 from wgmap_agent.host.desired import MAX_LINK_ROUTES
 from wgmap_agent.host.firewall.table import table_name
@@ -529,6 +533,58 @@ def test_the_new_holder_initiates_a_handshake_with_an_idle_device_and_refuses_re
     device.down()
     assert initiations.exchange(site.group, initiation(site, device), TIMEOUT_S)
     device.up()
+
+
+@contextmanager
+def preshared_key(lab: Lab, device: StockDevice) -> Iterator[None]:
+    """Give a connected device a preshared key, in its file and by a reload of both members."""
+
+    def reload_members(key: str) -> None:
+        line = f"{device.key}\t{key}\n"
+        file.write_text(line)
+        for member in map(lab.agent, ("a1", "a2")):
+            set_option(member.config, "preshared_keys_file", str(file), section="gateway")
+            pid = member.pids["agent"]
+            assert pid is not None
+            os.kill(pid, signal.SIGHUP)
+            show = "wg", "show", interface(lab, member.name), "preshared-keys"
+            wait_until(lambda at=member.netns, show=show: line in lab.run(at, *show))  # type: ignore[misc]
+
+    file = device.entry.file.with_suffix(".psk")
+    file.touch(mode=0o600)
+    key = base64.b64encode(PresharedKey.generate().secret).decode()
+    original = device.entry.file.read_text()
+    reload_members(key)
+    device.entry.file.write_text(original.replace("[Peer]", f"[Peer]\nPresharedKey = {key}"))
+    try:
+        yield
+    finally:
+        device.entry.file.write_text(original)
+        reload_members("(none)")
+        reconnect(device)
+
+
+def test_the_new_holder_reaches_devices_with_and_without_a_preshared_key(
+    site: Lab, phone: StockDevice
+) -> None:
+    devices = phone, site.devices[1]
+    own_initiations = f"ip daddr {FLOATING} {INITIATIONS}"
+    with preshared_key(site, phone):
+        for device in devices:
+            forget(site, device)
+            device.up()
+            wait_for_reply(device.netns, site.agent("a3").eids[0])
+        wait_until(
+            lambda: all(
+                endpoints(site, "a2").get(device.key, "").startswith("192.0.2.")
+                for device in devices
+            )
+        )
+        with counting(site.group.home_netns, "forward", own_initiations, "drop"):
+            for name in ("a2", "a1"):
+                move(site, name)
+                for device in devices:
+                    wait_for_reply(site.netns("a3"), device.addresses[0])
 
 
 def test_only_the_holder_sends_and_from_the_groups_address(site: Lab, phone: StockDevice) -> None:

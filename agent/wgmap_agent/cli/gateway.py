@@ -20,13 +20,14 @@ from wgmap_agent import config, paths
 from wgmap_agent.cli.config_file import set_option
 from wgmap_agent.cli.join import UNIT, poll_starting_agent
 from wgmap_agent.config import AgentConfig, GatewaySection
-from wgmap_agent.gateway import dnsmasq
+from wgmap_agent.gateway import dnsmasq, preshared_keys
 from wgmap_agent.host import control_client, forwarding
 from wgmap_agent.host.control_client import Json
 
 RESOLVER_UNIT = "wgmap-agent-dns.service"
 KEY_FILE = "gateway.key"  # next to the configuration file
 RESOLVER_FILE = "dnsmasq.conf"  # likewise
+PRESHARED_KEYS_FILE = "gateway.psk"  # next to the key
 DROP_IN_FILE = Path(f"/etc/systemd/system/{UNIT}.d/30-gateway.conf")
 DROP_IN = """\
 # Written by wgmap-agent enable-gateway.
@@ -36,12 +37,18 @@ SystemCallFilter=pidfd_getfd
 """
 
 
-def enable(path: Path, key_text: str, resolvers: Sequence[IPAddress] = ()) -> Json:
+def enable(
+    path: Path,
+    key_text: str,
+    resolvers: Sequence[IPAddress] = (),
+    preshared_keys_source: Path | None = None,
+) -> Json:
     """Configure and start the gateway and its DNS resolver. Raises WgmapError.
 
     ``path`` is the agent's configuration file, and ``key_text`` the group's private key.
-    ``resolvers``, if any, are saved as ``gateway.resolvers``. Returns the ``gateway`` of the
-    agent's status, with the further key ``changed``.
+    ``resolvers``, if any, are saved as ``gateway.resolvers``, and a copy of the file
+    ``preshared_keys_source`` becomes ``gateway.preshared_keys_file``. Returns the ``gateway`` of
+    the agent's status, with the further key ``changed``.
     """
     given = [str(address) for address in resolvers]
     check({"resolvers": given}, GatewaySection, "--resolver")
@@ -49,6 +56,7 @@ def enable(path: Path, key_text: str, resolvers: Sequence[IPAddress] = ()) -> Js
         key = PrivateKey.parse(key_text)
     except ValueError as error:
         raise ConfigError(f"standard input must be the group's private key: {error}") from None
+    preshared = _read_preshared_keys(preshared_keys_source) if preshared_keys_source else None
     settings = config.load(path)
     status = _status(settings)
     _check_host(path, status)
@@ -56,11 +64,17 @@ def enable(path: Path, key_text: str, resolvers: Sequence[IPAddress] = ()) -> Js
 
     key_file = settings.gateway.key_file or path.with_name(KEY_FILE)
     agent_changes = [
-        _write_key(key_file, key, settings.agent.state_dir),
+        _write_secret(key_file, key.encode().encode(), settings.agent.state_dir),
         set_option(path, "key_file", str(key_file), section="gateway"),
         _write_public(DROP_IN_FILE, DROP_IN),
         forwarding.enable({prefix.version for prefix in settings.agent.overlay}, paths.SYSCTL),
     ]
+    if preshared is not None:
+        copy = key_file.with_name(PRESHARED_KEYS_FILE)
+        agent_changes += [
+            _write_secret(copy, preshared, settings.agent.state_dir),
+            set_option(path, "preshared_keys_file", str(copy), section="gateway"),
+        ]
     restarts_agent = any(agent_changes) or not _is_running(status)
     if restarts_agent:
         unit.systemctl("daemon-reload")
@@ -111,12 +125,24 @@ def _check_key(key: PrivateKey, group: Json) -> None:
     )
 
 
-def _write_key(path: Path, key: PrivateKey, state_dir: Path) -> bool:
-    """Save the gateway key, owned like ``state_dir``; return whether the file has changed.
+def _read_preshared_keys(source: Path) -> bytes:
+    """Return the validated content of a file of preshared keys. Raises ConfigError."""
+    try:
+        content = source.read_bytes()
+    except OSError as error:
+        raise ConfigError(
+            f"--preshared-keys: {source}: {error.strerror}; give a file with the output of"
+            " `wg show INTERFACE preshared-keys`"
+        ) from error
+    preshared_keys.parse(content, source)
+    return content.strip()
+
+
+def _write_secret(path: Path, content: bytes, state_dir: Path) -> bool:
+    """Save keys with mode 0600, owned like ``state_dir``; return whether the file has changed.
 
     Raises ConfigError.
     """
-    content = key.encode().encode()
     try:
         owner = state_dir.stat()
         if path.exists() and path.read_bytes().strip() == content:

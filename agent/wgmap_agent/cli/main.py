@@ -267,8 +267,17 @@ def enable_forwarding(versions: tuple[str, ...], directory: Path) -> None:
     help="A DNS server for the Internet's names. Repeatable. It is saved as gateway.resolvers."
     " Default: those of this host.",
 )
+@click.option(
+    "--preshared-keys",
+    type=Path,
+    metavar="FILE",
+    help="The preshared keys of devices, as `wg show INTERFACE preshared-keys` prints them. A copy"
+    " becomes gateway.preshared_keys_file. Default: that setting stays as it is.",
+)
 @config_option
-def enable_gateway(resolvers: tuple[IPAddress, ...], config: Path) -> None:
+def enable_gateway(
+    resolvers: tuple[IPAddress, ...], preshared_keys: Path | None, config: Path
+) -> None:
     """Serve the devices of this host's group, with the group's private key from standard input.
 
     This saves the key, switches IP forwarding on, restarts the agent, and starts a resolver. A
@@ -279,7 +288,7 @@ def enable_gateway(resolvers: tuple[IPAddress, ...], config: Path) -> None:
     key = _read_secret("The private key of the group")
     with Progress("wgmap-agent") as progress:
         progress.say("waiting until the gateway runs")
-        status = gateway.enable(config, key, resolvers)
+        status = gateway.enable(config, key, resolvers, preshared_keys)
     description = formatting.describe_gateway(status)
     print_result(status, f"The gateway runs, also after a reboot: {description}.")
 

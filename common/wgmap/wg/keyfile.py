@@ -20,7 +20,7 @@ def load(path: Path) -> PrivateKey:
     """Read a private key. Raises KeyFileError, or ConfigError if the file cannot be read."""
     try:
         with path.open("rb") as file:
-            _check_mode(path, os.fstat(file.fileno()))
+            check_mode(path, os.fstat(file.fileno()))
             text = file.read(MAX_BYTES).decode("ascii")
         return PrivateKey.parse(text)
     except OSError as error:
@@ -58,13 +58,14 @@ def load_or_create(path: Path, new: PrivateKey | None = None) -> PrivateKey:
     return load(path)
 
 
-def _check_mode(path: Path, status: os.stat_result) -> None:
+def check_mode(path: Path, status: os.stat_result, content: str = "a private key") -> None:
+    """Raise KeyFileError unless ``status`` is that of a regular file for its owner alone."""
     if not stat.S_ISREG(status.st_mode):
         msg = f"{path}: not a regular file"
         raise KeyFileError(msg)
     mode = stat.S_IMODE(status.st_mode)
     if mode & (stat.S_IRWXG | stat.S_IRWXO):
-        msg = f"{path}: mode {mode:04o} lets others read a private key; chmod 600 it"
+        msg = f"{path}: mode {mode:04o} lets others read {content}; chmod 600 it"
         raise KeyFileError(msg)
 
 

@@ -9,7 +9,7 @@ from support.documents.reader import follow, machines
 pytestmark = [pytest.mark.netns, pytest.mark.slow]
 
 
-def test_a_wg_quick_network_is_migrated_and_rolled_back_with_an_unchanged_phone(
+def test_a_wg_quick_network_is_migrated_and_rolled_back_with_unchanged_devices(
     tmp_path: Path,
 ) -> None:
     with machines(tmp_path, "wgq", {"ms1": 1, "hub": 10, "phone": 11, "branch": 12}) as shells:

@@ -47,6 +47,7 @@ def _start(host: str, file: str) -> Step:
     return Step(host, f"{write}\nsystemctl enable --now wg-quick@wg0", "")
 
 
+# The branch has a preshared key and the phone has none. The guide changes the file of neither.
 PREPARATION = (
     Step("ms1", "apt install wgmap-server && wgmap-server init", "..."),
     *(Step(host, _KEYS, "") for host in ("hub", "phone", "branch")),

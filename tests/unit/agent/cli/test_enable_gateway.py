@@ -150,6 +150,31 @@ def test_a_second_enable_gateway_starts_a_stopped_resolver(host: Host) -> None:
     assert host.restarted == [gateway.RESOLVER_UNIT]
 
 
+def test_preshared_keys_are_copied_for_the_agent_and_only_a_change_restarts_it(host: Host) -> None:
+    source = host.path.with_name("hub.psk")
+    source.write_text(f"{KEY.public}\t{PrivateKey.generate().encode()}\n")
+    gateway.enable(host.path, KEY.encode(), (), source)
+    copy = config.load(host.path).gateway.preshared_keys_file
+    assert copy == host.path.with_name("gateway.psk")
+    assert copy.read_text() == source.read_text()
+    assert copy.stat().st_mode & 0o777 == 0o600
+    assert not gateway.enable(host.path, KEY.encode(), (), source)["changed"]
+    assert not gateway.enable(host.path, KEY.encode())["changed"]
+    source.write_text(f"{KEY.public}\t(none)\n")
+    gateway.enable(host.path, KEY.encode(), (), source)
+    assert host.restarted.count("wgmap-agent.service") == 2
+
+
+def test_missing_or_invalid_preshared_keys_change_no_file(host: Host) -> None:
+    source = host.path.with_name("hub.psk")
+    with pytest.raises(ConfigError, match=r"hub\.psk: No such file"):
+        gateway.enable(host.path, KEY.encode(), (), source)
+    source.write_text("[Peer]\n")
+    with pytest.raises(ConfigError, match=r"hub\.psk, line 1"):
+        gateway.enable(host.path, KEY.encode(), (), source)
+    assert not list(host.path.parent.glob("gateway.*"))
+
+
 def test_given_resolvers_are_saved_and_restart_only_dnsmasq(host: Host) -> None:
     gateway.enable(host.path, KEY.encode())
     assert gateway.enable(host.path, KEY.encode(), [ip_address("192.0.2.53")])["changed"]

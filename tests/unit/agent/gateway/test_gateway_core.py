@@ -28,7 +28,7 @@ from wgmap.protocol.devices import (
 )
 from wgmap.protocol.trust import CertificateKind, Trust
 from wgmap.wg.interface import PeerConfig, PeerState
-from wgmap.wg.keys import PrivateKey, PublicKey
+from wgmap.wg.keys import NO_PRESHARED_KEY, PresharedKey, PrivateKey, PublicKey
 from wgmap_agent.gateway import client, core
 from wgmap_agent.gateway.core import Gateway
 from wgmap_agent.gateway.feed import ChangeSet
@@ -133,6 +133,10 @@ class Member:
             old = self.peers.setdefault(key, PeerState(key, None, (), 0, None, 0, 0))
             endpoint = config.endpoint or old.endpoint
             self.change(key, endpoint=endpoint, allowed_ips=config.allowed_ips or old.allowed_ips)
+            if config.preshared_key == NO_PRESHARED_KEY:
+                self.change(key, preshared_key=None)
+            elif config.preshared_key is not None:
+                self.change(key, preshared_key=config.preshared_key)
             if config.keepalive_s:
                 self.called.append(endpoint)
 
@@ -255,6 +259,25 @@ def test_the_first_initiation_is_answered_after_one_lookup(world: World) -> None
     assert world.holder.peers[key.public].allowed_ips == (ip_network(POOL[10]),)
     assert world.holder.present == {ip_network(POOL[10])}
     assert key.public in world.holder.filter.devices
+
+
+def test_a_device_is_added_with_its_preshared_key_and_follows_its_changes(world: World) -> None:
+    key = world.enrol(10)
+    members = world.holder, world.standby
+    first = PresharedKey.generate()
+    for member in members:
+        member.core.preshared_keys = {key.public: first}
+    world.initiate(key)
+    world.run(TICK_S)  # before any dump
+    assert world.holder.peers[key.public].preshared_key == first
+    world.connect(key)
+    assert world.standby.peers[key.public].preshared_key == first
+    for keys in ({key.public: PresharedKey.generate()}, {}):
+        for member in members:
+            member.core.preshared_keys = keys
+        world.run(1.1)
+        for member in members:
+            assert member.peers[key.public].preshared_key == keys.get(key.public)
 
 
 def test_a_device_lookup_fails_over_to_the_next_map_server(world: World) -> None:
