@@ -103,6 +103,12 @@ def test_a_rollback_to_0_3_stops_while_the_inventory_sets_responders(control: Co
     stops(control, inventory, "ms2: map_server_responders: release 0.3", "rollback")
 
 
+def test_a_rollback_to_0_3_stops_even_if_post_quantum_is_a_bare_off(control: ControlHost) -> None:
+    inventory = changed("agents.a2.agent_post_quantum", value=False)
+    inventory["all"]["vars"]["common_version"] = "0.3.0"
+    stops(control, inventory, "a2: agent_post_quantum: release 0.3", "rollback")
+
+
 def test_one_run_names_the_host_and_the_variable_of_each_error(control: ControlHost) -> None:
     inventory = good()
     groups = inventory["all"]["children"]

@@ -1,6 +1,7 @@
 """The Ansible collection's filter and test plugins, called as plain functions."""
 
 import json
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -476,6 +477,9 @@ WRONG: dict[str, list[Any]] = {
     "agent_group_prefixes": ["10.66.128.0/18", ["10.67.0.0/24"], []],
     "agent_group_address": ["192.0.2.100/24", "gw.example", 7],
     "agent_group_key_file": ["gateway.key", "/no/such/gateway.key", "/"],
+    "agent_group_preshared_keys_file": ["hub.psk", "/no/such/hub.psk", __file__],
+    "agent_post_quantum": ["always", 1, None, ["on"]],
+    "shared_gateway_post_quantum": ["always"],
     "agent_group_lans": [["eth1"], {"eth1": "10.66.200.1"}],
     "shared_gateway_address": ["", "gw.example"],
     "shared_gateway_key_file": ["", "edge.key"],
@@ -519,6 +523,19 @@ def test_two_settings_with_the_same_port_are_both_named(name: str, other: str) -
 def test_floating_lan_addresses_require_a_vrrp_interface() -> None:
     found = SETTINGS.wrong_settings(GOOD | {"agent_group_interface": ""})
     assert found == ["agent_group_interface: agent_group_lans needs it"]
+
+
+def test_an_error_in_the_preshared_keys_names_its_line_and_no_key(tmp_path: Path) -> None:
+    key = "k" * 43 + "="
+    file = tmp_path / "hub.psk"
+    settings = GOOD | {"agent_group_preshared_keys_file": str(file)}
+    valid = f"{key}\t{key}\n\n{key}\t(none)\n"
+    file.write_text(valid)
+    assert SETTINGS.wrong_settings(settings) == []
+    file.write_text(f"{valid}{key}\n")
+    [found] = SETTINGS.wrong_settings(settings)
+    assert "line 4" in found
+    assert key not in found
 
 
 def test_on_etcd_the_mesh_is_not_validated() -> None:

@@ -9,6 +9,7 @@ from pydantic import Field
 from wgmap.config import DocumentedSection, NameField, Network4Field
 from wgmap_agent import paths
 from wgmap_agent.config import MIN_ENFORCED_AGE_HOURS
+from wgmap_agent.core.settings import PostQuantum
 from wgmap_agent.shared_gateway.machine_rules import Shares
 from wgmap_agent.shared_gateway.placement import MAX_TENANTS_PER_WORKER
 
@@ -46,6 +47,9 @@ class TenantsConfig(DocumentedSection):
     enforced_max_age_hours: float | None = Field(default=None, ge=MIN_ENFORCED_AGE_HOURS, le=8760)
     """Give every tenant's agent this `cache.max_age_hours`, and `cache.enforce_max_age`; absent:
     rights outlast any outage."""
+    post_quantum: PostQuantum | None = None
+    """Give every tenant's agent this `agent.post_quantum`; absent: its default. It concerns the
+    tunnels to the tenants' hosts, not those to devices. A change restarts the tenants' agents."""
     tenants_per_worker: int = Field(default=100, ge=1, le=MAX_TENANTS_PER_WORKER)
     """Tenants whose agents share one process; with 1, none do. A signed tenant is always alone,
     as is one with a hand-off. A change makes the machine set up its tenants anew, so make it on the

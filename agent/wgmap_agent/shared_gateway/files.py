@@ -2,9 +2,9 @@
 
 import hashlib
 import tomllib
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 from wgmap.addresses import IPAddress, parse_address
 from wgmap.config import parse, to_toml
@@ -22,6 +22,7 @@ from wgmap_agent.config import PRIVATE_RANGES, AgentConfig, IdentityFile
 from wgmap_agent.config import Files as AgentFiles
 from wgmap_agent.core.control.records import UNUSABLE
 from wgmap_agent.core.prefixes import is_covered
+from wgmap_agent.core.settings import PostQuantum
 from wgmap_agent.gateway import dnsmasq
 from wgmap_agent.host.store import CONTROL_KEY, TRUST
 from wgmap_agent.paths import IDENTITY
@@ -40,19 +41,29 @@ SOCKET = f"{STATE}/agent.sock"
 _SOURCE = "its entry in the list"
 
 
+class MachineSettings(NamedTuple):
+    """The machine's own settings that go into every tenant's files."""
+
+    resolvers: Sequence[IPAddress] = ()
+    # How long peers and devices keep their access without confirmation by a map server.
+    max_age_hours: float | None = None
+    post_quantum: PostQuantum | None = None  # None: the agent's default
+
+    def digest(self) -> str:
+        """Return a hash of these settings."""
+        return hashlib.sha256(repr(self).encode()).hexdigest()
+
+
 def make_files(
     tenant: ListedTenant,
     seat: int,
     key: PrivateKey,
-    resolvers: Iterable[IPAddress],
-    max_age_hours: float | None = None,
+    machine: MachineSettings,
     handoff: Handoff | None = None,
 ) -> Files:
     """Return the configuration and key files of a tenant's gateway on the machine in ``seat``.
 
-    ``max_age_hours``, if set, limits how long its peers and devices keep their access without
-    confirmation by a map server. Raises ConfigError if the servers' entry for the tenant is
-    unusable.
+    Raises ConfigError if the servers' entry for the tenant is unusable.
     """
     credentials = None
     try:
@@ -72,8 +83,10 @@ def make_files(
         raise ConfigError("its keys do not follow from this machine's key")
 
     settings = _settings(identity, tenant.domain, is_signed=credentials is not None)
-    if max_age_hours is not None:
-        settings["cache"] = {"max_age_hours": max_age_hours, "enforce_max_age": True}
+    if machine.max_age_hours is not None:
+        settings["cache"] = {"max_age_hours": machine.max_age_hours, "enforce_max_age": True}
+    if machine.post_quantum is not None:
+        settings["agent"]["post_quantum"] = machine.post_quantum
     if handoff is not None:
         settings["agent"]["routes"] = [*map(str, handoff.routes)]
         settings["gateway"]["routed_networks"] = [*map(str, handoff.internet)]
@@ -85,7 +98,7 @@ def make_files(
         IDENTITY: member.identity,
         AGENT_CONFIG: to_toml(settings),
         RESOLVER_CONFIG: dnsmasq.make_config(config, addresses),
-        RESOLV_CONF: "".join(f"nameserver {address}\n" for address in resolvers),
+        RESOLV_CONF: "".join(f"nameserver {address}\n" for address in machine.resolvers),
         GATEWAY_KEY: keys.gateway.encode(),
         CONTROL_KEY: keys.control[seat].encode(),
     }
@@ -155,11 +168,6 @@ def certified_digest(files: Files) -> str:
     agent = tomllib.loads(files[IDENTITY])["agent"]
     values = files[GATEWAY_KEY], agent["prefixes"], agent["overlay"], settings["names"]
     return hashlib.sha256(repr(values).encode()).hexdigest()
-
-
-def settings_digest(resolvers: Sequence[IPAddress], max_age_hours: float | None) -> str:
-    """Return a hash of the machine's own settings that go into every tenant's files."""
-    return hashlib.sha256(repr((resolvers, max_age_hours)).encode()).hexdigest()
 
 
 def digest(files: Files) -> str:

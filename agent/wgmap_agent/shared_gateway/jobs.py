@@ -35,14 +35,16 @@ class Planner(NamedTuple):
     def plan(self, tenant: ListedTenant) -> Plan:
         """Return a tenant's files and their version, or why its entry in the list is unusable."""
         seat = self.config.seat
-        settings = self.resolvers, self.config.enforced_max_age_hours
-        basis = f"{RELEASE}/{files.settings_digest(*settings)}"
+        machine = files.MachineSettings(
+            self.resolvers, self.config.enforced_max_age_hours, self.config.post_quantum
+        )
+        basis = f"{RELEASE}/{machine.digest()}"
         # Until the tenant is found to match its entry, it keeps no hand-off that it has.
         link = REFUSED if tenant.name in self.handoffs else ""
         try:
             handoff = self._find_handoff(tenant) if link else None
             link = handoff.digest if handoff else ""
-            content = files.make_files(tenant, seat, self.key, *settings, handoff)
+            content = files.make_files(tenant, seat, self.key, machine, handoff)
             digests = files.digest(content), files.certified_digest(content)
         except ConfigError as error:
             refusal = str(error)

@@ -35,8 +35,13 @@ ROLE_NAMES = ("common", *ROLE_OF_GROUP.values())
 MAX_OFFERED_ROUTES = 16
 SINCE_0_4 = {  # by role: the variables that write a key which release 0.3 does not know
     "map_server": ("map_server_responders",),
-    "agent": ("agent_group_routed_networks", "agent_group_mtu"),
-    "shared_gateway": ("shared_gateway_handoffs",),
+    "agent": (
+        "agent_group_routed_networks",
+        "agent_group_mtu",
+        "agent_group_preshared_keys_file",
+        "agent_post_quantum",
+    ),
+    "shared_gateway": ("shared_gateway_handoffs", "shared_gateway_post_quantum"),
 }
 
 
@@ -159,11 +164,16 @@ def _release_conflicts(host: Host) -> Iterator[str]:
         return
     for role in host.roles:
         for variable in SINCE_0_4[role]:
-            if host[variable] and host[variable] != "0":
+            if _is_set(host[variable]):
                 yield (
                     f"{variable}: release 0.3 (common_version) refuses it; before a rollback,"
                     " remove it and deploy with the installed release"
                 )
+
+
+def _is_set(value: Any) -> bool:
+    """Return whether a variable's value writes a key. False does: it is YAML's bare ``off``."""
+    return value is False or (bool(value) and value != "0")
 
 
 def _seat(host: Host) -> tuple[str, str]:

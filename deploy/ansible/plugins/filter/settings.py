@@ -42,10 +42,14 @@ ETCD_FILES = ("map_server_etcd_ca", "map_server_etcd_certificate", "map_server_e
 GROUP_NEEDS = {
     "agent_group": "agent_group_prefixes",
     "agent_group_key_file": "agent_group_address",
+    "agent_group_preshared_keys_file": "agent_group_key_file",
     "agent_group_interface": "agent_group_address",
     "agent_group_lans": "agent_group_interface",
     "agent_group_routed_networks": "agent_group_exit",
 }
+POST_QUANTUM = ("", "on", "required", "off")
+BASE64_KEY = rb"[A-Za-z0-9+/]{43}="
+PRESHARED_KEY_LINE = re.compile(rb"%b\s+(%b|\(none\))" % (BASE64_KEY, BASE64_KEY))
 PREFIX_FORM = "a prefix (ADDRESS/LENGTH without host bits)"
 
 
@@ -134,6 +138,19 @@ def _optional_file(value: Any) -> str | None:
     return None if is_valid else f"{value} is not an absolute path of a file on the control host"
 
 
+def _preshared_keys(value: Any) -> str | None:
+    """Check the file's lines too, because with an invalid one no member's gateway would start."""
+    if reason := _optional_file(value):
+        return reason
+    content = Path(str(value)).expanduser().read_bytes()
+    if content.startswith(b"$ANSIBLE_VAULT"):  # It is decrypted only when it is copied.
+        return None
+    for number, line in enumerate(content.splitlines(), start=1):
+        if line.strip() and not PRESHARED_KEY_LINE.fullmatch(line.strip()):
+            return f"{value}, line {number}: write it as `wg show INTERFACE preshared-keys` does"
+    return None
+
+
 def _missing_credentials(settings: dict[str, Any]) -> list[str]:
     """Return an error for each missing TLS file of the connection to etcd."""
     if not settings.get("map_server_etcd_endpoints"):
@@ -146,6 +163,11 @@ def _batch(value: Any) -> str | None:
     values = value if isinstance(value, list) and value else [value]
     is_valid = all(BATCH.fullmatch(str(size)) for size in values)
     return None if is_valid else f"{value} is neither a number of hosts nor a percentage"
+
+
+def _post_quantum(value: Any) -> str | None:
+    is_valid = isinstance(value, bool) or value in POST_QUANTUM  # YAML's bare on and off
+    return None if is_valid else f"{value} is not on, required or off"
 
 
 def _duplicates(settings: dict[str, Any]) -> list[str]:
@@ -201,10 +223,13 @@ CHECKS: dict[str, Callable[[Any], str | None]] = {
     "agent_group_routed_networks": _prefixes,
     "agent_group_address": _unless_empty(_address),
     "agent_group_key_file": _unless_empty(_key_file),
+    "agent_group_preshared_keys_file": _unless_empty(_preshared_keys),
     "agent_group_lans": _lans,
+    "agent_post_quantum": _post_quantum,
     "agent_batch": _batch,
     "shared_gateway_address": _address,
     "shared_gateway_key_file": _key_file,
+    "shared_gateway_post_quantum": _post_quantum,
 }
 
 

@@ -22,6 +22,7 @@ from wgmap_agent.shared_gateway.slots import Slots
 
 KEY = PrivateKey.generate()
 THROWAWAY = PrivateKey.generate()
+MACHINE = Mock(seat=2, enforced_max_age_hours=None, post_quantum=None)
 KEYS = derive_keys(THROWAWAY, KEY.public)
 IDENTITY = f"""
 control.prefix = "fd77::/64"
@@ -59,7 +60,9 @@ def make(
     domain: str = "wgmap",
     max_age_hours: float | None = None,
 ) -> files.Files:
-    return files.make_files(listed(identity, domain), 2, key, (), max_age_hours)
+    return files.make_files(
+        listed(identity, domain), 2, key, files.MachineSettings((), max_age_hours)
+    )
 
 
 def test_the_machines_enforced_max_age_is_written_to_each_tenants_configuration() -> None:
@@ -68,9 +71,21 @@ def test_the_machines_enforced_max_age_is_written_to_each_tenants_configuration(
     assert settings["cache"] == {"max_age_hours": 12.0, "enforce_max_age": True}
 
 
+def test_the_machines_post_quantum_is_written_to_each_tenants_configuration() -> None:
+    def plan(post_quantum: str | None) -> Plan:
+        config = Mock(seat=2, enforced_max_age_hours=None, post_quantum=post_quantum)
+        return jobs.Planner(config, KEY, (), Handoffs({})).plan(listed())
+
+    default, required = plan(None), plan("required")
+    assert "post_quantum" not in default.files["agent.toml"]
+    assert tomllib.loads(required.files["agent.toml"])["agent"]["post_quantum"] == "required"
+    assert required.version.basis != default.version.basis
+    assert required.version.digest != default.version.digest
+
+
 def test_the_version_of_a_refused_tenant_changes_with_the_machines_enforced_max_age() -> None:
     def version(max_age_hours: float | None) -> Version:
-        config = Mock(seat=2, enforced_max_age_hours=max_age_hours)
+        config = Mock(seat=2, enforced_max_age_hours=max_age_hours, post_quantum=None)
         plan = jobs.Planner(config, PrivateKey.generate(), (), Handoffs({})).plan(listed())
         assert plan.refusal == "its keys do not follow from this machine's key"
         return plan.version
@@ -128,7 +143,7 @@ def test_new_settings_change_the_digest_and_a_new_release_the_basis(
     before = files.digest(make())
     assert files.digest(make()) == before
     assert files.digest(make(domain="corp")) != before
-    planner = jobs.Planner(Mock(seat=2, enforced_max_age_hours=None), KEY, (), Handoffs({}))
+    planner = jobs.Planner(MACHINE, KEY, (), Handoffs({}))
     version = planner.plan(listed()).version
     assert version.digest == before
     monkeypatch.setattr(jobs, "RELEASE", "99")
@@ -180,7 +195,7 @@ ENTRY = {
 
 
 def plan_with(entries: dict[str, object], tenant: ListedTenant | None = None) -> Plan:
-    planner = jobs.Planner(Mock(seat=2, enforced_max_age_hours=None), KEY, (), Handoffs(entries))
+    planner = jobs.Planner(MACHINE, KEY, (), Handoffs(entries))
     return planner.plan(tenant or listed())
 
 

@@ -726,7 +726,7 @@ async def test_a_snapshot_and_a_backup_keep_the_tenants_gateway_slots(
 
 
 def files_of(tenant: ListedTenant, seat: int = 1) -> files.Files:
-    return files.make_files(tenant, seat, SECRET, ())
+    return files.make_files(tenant, seat, SECRET, files.MachineSettings())
 
 
 def floor_of(tenant: ListedTenant, seat: int) -> int:

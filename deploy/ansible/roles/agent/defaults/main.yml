@@ -46,6 +46,9 @@ agent_group_address: ""
 # The file with the gateway's private key, on the control host; it is made for a new gateway.
 # With it, the group has devices.
 agent_group_key_file: ""
+# The file with the preshared keys of devices, on the control host, as `wg show INTERFACE
+# preshared-keys` prints them. If empty, the devices have none.
+agent_group_preshared_keys_file: ""
 agent_group_port: 51824
 agent_group_exit: false
 agent_group_tags: []
@@ -77,6 +80,9 @@ agent_control_port: 51823
 agent_data_port: 51820
 
 agent_idle_timeout_s: 900
+
+# Post-quantum protection of tunnels: on, required or off. If empty, the release's default.
+agent_post_quantum: ""
 
 # Close a tunnel if no quorum has confirmed its peer for this many hours, at least 2; 0: never.
 agent_enforced_max_age_hours: 0

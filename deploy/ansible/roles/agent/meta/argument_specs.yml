@@ -77,6 +77,10 @@ argument_specs:
         type: str
         default: ""
         description: The gateway's private key on the control host, which is made for a new gateway; empty, the group has no devices.
+      agent_group_preshared_keys_file:
+        type: str
+        default: ""
+        description: The preshared keys of devices on the control host, as C(wg show INTERFACE preshared-keys) prints them; empty, none.
       agent_group_port:
         type: int
         default: 51824
@@ -155,6 +159,10 @@ argument_specs:
         type: int
         default: 900
         description: Remove a tunnel after this many seconds without data, at least 180.
+      agent_post_quantum:
+        type: raw  # YAML reads a bare on or off as a boolean.
+        default: ""
+        description: Post-quantum protection of its tunnels, C(on), C(required) or C(off); empty, the release's default.
       agent_enforced_max_age_hours:
         type: int
         default: 0

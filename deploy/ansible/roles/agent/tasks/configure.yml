@@ -10,6 +10,17 @@
   no_log: true
   when: agent_has_devices and (agent_group_key_file is file or not ansible_check_mode)
 
+- name: Copy the preshared keys of devices
+  ansible.builtin.copy:
+    src: "{{ agent_group_preshared_keys_file }}"
+    dest: "{{ agent_preshared_keys }}"
+    owner: wgmap-agent
+    group: wgmap-agent
+    mode: "0600"
+  diff: false
+  no_log: true
+  when: agent_has_preshared_keys
+
 - name: Write the configuration
   wgmap.rollout.settings:
     path: /etc/wgmap/agent.toml

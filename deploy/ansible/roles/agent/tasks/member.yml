@@ -34,6 +34,7 @@
       loop:
         - /etc/wgmap/dnsmasq.conf
         - /etc/systemd/system/wgmap-agent.service.d/30-gateway.conf
+        - "{{ agent_preshared_keys }}"
         - "{{ agent_gateway_key }}"
 
 - name: Set up or remove keepalived

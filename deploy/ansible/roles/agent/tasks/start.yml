@@ -2,7 +2,7 @@
 - name: Start the agent
   wgmap.rollout.unit:
     name: wgmap-agent
-    files: [/etc/wgmap/agent.toml, "{{ agent_gateway_key }}"]
+    files: [/etc/wgmap/agent.toml, "{{ agent_gateway_key }}", "{{ agent_preshared_keys }}"]
     state: started
   register: agent_unit
 

@@ -52,6 +52,8 @@ agent_forwarded_versions: >-
   {{ (agent_overlay if agent_offers_exit else agent_prefixes + (agent_group_prefixes if agent_group else []))
      | wgmap.rollout.network_versions }}
 agent_gateway_key: /etc/wgmap/gateway.key
+agent_has_preshared_keys: "{{ agent_has_devices and agent_group_preshared_keys_file != '' }}"
+agent_preshared_keys: /etc/wgmap/gateway.psk
 
 # The parts of agent.toml, by the variable that decides each. An empty string means unset.
 agent_settings:
@@ -61,6 +63,8 @@ agent_settings:
   agent_masquerade: {agent: {masquerade: "{{ agent_masquerade | bool or '' }}"}}
   agent_connections_per_prefix: {agent: {connections_per_prefix: "{{ agent_connections_per_prefix | int }}"}}
   agent_idle_timeout_s: {agent: {idle_timeout_s: "{{ agent_idle_timeout_s | float }}"}}
+  agent_post_quantum:  # YAML reads a bare on or off as a boolean.
+    agent: {post_quantum: "{{ {true: 'on', false: 'off'}.get(agent_post_quantum, agent_post_quantum) }}"}
   agent_local_networks: {underlay: {local_networks: "{{ agent_local_networks | default('') }}"}}
   agent_enforced_max_age_hours:
     cache:
@@ -71,6 +75,8 @@ agent_settings:
   common_control_prefix: {control: {prefix: "{{ common_control_prefix }}"}}
   agent_data_port: {data: {port: "{{ agent_data_port | int }}"}}
   agent_group_key_file: {gateway: {key_file: "{{ agent_gateway_key if agent_has_devices else '' }}"}}
+  agent_group_preshared_keys_file:
+    gateway: {preshared_keys_file: "{{ agent_preshared_keys if agent_has_preshared_keys else '' }}"}
   agent_group_carrier_nats: {gateway: {carrier_nats: "{{ agent_has_devices and agent_group_carrier_nats or '' }}"}}
   agent_group_routed_networks:
     gateway: {routed_networks: "{{ agent_has_devices and agent_group_routed_networks or '' }}"}

@@ -24,6 +24,10 @@ shared_gateway_resolvers: []
 # How many tenants share a process; with 1, none do. If 0, the release's default.
 shared_gateway_tenants_per_worker: 0
 
+# Post-quantum protection of the tunnels to the tenants' hosts: on, required or off. If empty, the
+# release's default.
+shared_gateway_post_quantum: ""
+
 # Links to your own routers, by tenant. Each has the keys of [handoff.TENANT] in tenants.toml.
 shared_gateway_handoffs: {}
 # The interfaces that carry those links. While one is down, keepalived moves the address.

@@ -40,6 +40,12 @@ argument_specs:
         description: >-
           How many tenants share a process; 0, the release's default. With 1 they are isolated as in release 0.3,
           whose machines get the setting with their upgrade.
+      shared_gateway_post_quantum:
+        type: raw  # YAML reads a bare on or off as a boolean.
+        default: ""
+        description: >-
+          Post-quantum protection of the tunnels to the tenants' hosts, C(on), C(required) or C(off); empty, the
+          release's default.
       shared_gateway_handoffs:
         type: dict
         default: {}

@@ -34,5 +34,7 @@ shared_gateway_file_parts:
   shared_gateway_resolvers: {resolvers: "{{ shared_gateway_resolvers or '' }}"}
   shared_gateway_tenants_per_worker:
     tenants_per_worker: "{{ '' if shared_gateway_has_0_3 else shared_gateway_tenants_per_worker | int or '' }}"
+  shared_gateway_post_quantum:  # YAML reads a bare on or off as a boolean.
+    post_quantum: "{{ {true: 'on', false: 'off'}.get(shared_gateway_post_quantum, shared_gateway_post_quantum) }}"
   shared_gateway_handoffs: {handoff: "{{ shared_gateway_handoffs }}"}
   shared_gateway_settings: "{{ shared_gateway_settings }}"
