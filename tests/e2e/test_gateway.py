@@ -31,7 +31,7 @@ from wgmap.addresses import Endpoint
 from wgmap.clock import wall_time
 from wgmap.net.rawport import build_packet
 from wgmap.protocol.devices import GATEWAY_PORT
-from wgmap.wg.keys import PresharedKey, PrivateKey, PublicKey
+from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_agent.cli.config_file import set_option
 from wgmap_agent.gateway import table
 from wgmap_agent.host.desired import MAX_LINK_ROUTES
@@ -552,7 +552,7 @@ def preshared_key(lab: Lab, device: StockDevice) -> Iterator[None]:
 
     file = device.entry.file.with_suffix(".psk")
     file.touch(mode=0o600)
-    key = base64.b64encode(PresharedKey.generate().secret).decode()
+    key = base64.b64encode(os.urandom(32)).decode()
     original = device.entry.file.read_text()
     reload_members(key)
     device.entry.file.write_text(original.replace("[Peer]", f"[Peer]\nPresharedKey = {key}"))

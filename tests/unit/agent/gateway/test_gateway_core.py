@@ -264,7 +264,7 @@ def test_the_first_initiation_is_answered_after_one_lookup(world: World) -> None
 def test_a_device_is_added_with_its_preshared_key_and_follows_its_changes(world: World) -> None:
     key = world.enrol(10)
     members = world.holder, world.standby
-    first = PresharedKey.generate()
+    first = PresharedKey(b"1" * 32)
     for member in members:
         member.core.preshared_keys = {key.public: first}
     world.initiate(key)
@@ -272,7 +272,7 @@ def test_a_device_is_added_with_its_preshared_key_and_follows_its_changes(world:
     assert world.holder.peers[key.public].preshared_key == first
     world.connect(key)
     assert world.standby.peers[key.public].preshared_key == first
-    for keys in ({key.public: PresharedKey.generate()}, {}):
+    for keys in ({key.public: PresharedKey(b"2" * 32)}, {}):
         for member in members:
             member.core.preshared_keys = keys
         world.run(1.1)
