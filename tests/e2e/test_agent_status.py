@@ -43,6 +43,7 @@ PEER: dict[str, Any] = {
     "path": str,
     "last_handshake_s": float | None,
     "resets_alone": int,
+    "kind": str | None,
     "rx": int | None,
     "tx": int | None,
     "state": str,

@@ -188,6 +188,7 @@ async def test_the_agents_commands_give_their_documented_output(tmp_path: Path) 
             "path",
             "last_handshake_s",
             "resets_alone",
+            "kind",
             "rx",
             "tx",
             "state",

@@ -12,7 +12,7 @@ from support.lanes import slow
 from support.sim.agents.host import Host
 from support.sim.agents.lab import ROUNDING_S, Lab
 from support.sim.agents.network import ALWAYS, Datagram, Fault
-from wgmap_agent.core.data.early_crypto import PROBE_NUMBER, MessageType, read_header
+from wgmap_agent.core.data.early_crypto import PROBE_NUMBER, MessageType, Secrets, read_header
 from wgmap_agent.core.settings import PostQuantum, Settings
 
 each_delay = pytest.mark.parametrize("delay", [0.0, 0.02])
@@ -269,6 +269,74 @@ def test_rotations_that_swap_the_roles_renew_the_key(
     lab.run(6)
     assert (outcome(alice, bob), classical_sessions(lab)) == ("hybrid", 0)
     assert alice.data.peers[bob.data_key].preshared_key != former_key
+
+
+def test_a_classical_session_that_is_confirmed_late_is_not_called_hybrid() -> None:
+    """The responder makes the session in a turn without its key, and sees it only in the next."""
+    lab, alice, bob = start(0.02, reverse=False)
+    lab.checks_invariants = False
+    alice.app.ping_every(0.2, bob.eid, 400)
+    bob.app.ping_every(0.2, alice.eid, 400)
+    lab.run(3)
+    faults = lab.network.faults
+    faults += Fault("early", count=ALWAYS), Fault("data", count=ALWAYS)
+
+    def has_key(host: Host) -> bool:
+        return any(peer.preshared_key for peer in host.data.peers.values())
+
+    lab.wait_until(lambda: not has_key(alice) and not has_key(bob), 60)
+    faults[1:] = Fault("data.data", count=ALWAYS), Fault("data.init", bob.name, count=ALWAYS)
+    lab.wait_until(lambda: classical_sessions(lab), 30)
+    lab.wait_until(lambda: has_key(bob), 30)
+    lab.run(1)
+    del faults[1:]
+    assert not lab.world.run(20, lambda: bob.counter("now.sessions_hybrid"))
+
+
+def test_the_thief_of_a_former_data_key_cannot_say_that_the_peer_takes_no_part() -> None:
+    lab, alice, bob = start(0.02, reverse=False)
+    connect(lab, alice, bob)
+    former_key = alice.data_key
+    alice.rotate(0)
+    connect(lab, alice, bob)
+    lab.run(EXPIRY_S)
+    sent = lab.network.capture()
+    alice.app.ping_every(0.01, bob.eid, 20)
+    lab.run(0.001)
+    # Both private keys give the same secret, so Bob's stands in for the stolen one.
+    header = read_header(
+        next(each.content for _, _, each in sent if isinstance(each.content, bytes))
+    )
+    assert header is not None
+    [seal] = Secrets(bob.data_secret).seals(header.contact, former_key, asked=False)
+    probe = seal.seal(MessageType.PACKET, PROBE_NUMBER, b"")
+    alice.receive(Datagram("early.packet", bob.endpoint, alice.endpoint, probe, len(probe)))
+    lab.run(3)
+    assert (outcome(alice, bob), classical_packets(sent)) == ("hybrid", 0)
+
+
+def test_a_peer_stops_sending_classical_packets_to_a_host_that_requires_hybrid_ones() -> None:
+    lab, alice, bob = start(0.02, reverse=False, modes=("on", "required"))
+    lab.network.faults.append(Fault("early.offer", count=ALWAYS))
+    alice.app.ping_every(0.1, bob.eid, 100)
+    lab.run(1)
+    sent = lab.network.capture()
+    lab.run(10)
+    assert classical_packets(sent) == 0
+
+
+@each_order
+@pytest.mark.parametrize("blocked", LONG_MESSAGES)
+def test_strangers_get_a_classical_tunnel_on_a_path_that_drops_long_messages(
+    reverse: bool, blocked: str
+) -> None:
+    lab, alice, bob = start(0.02, reverse)
+    lab.network.faults.append(Fault(blocked, count=ALWAYS))
+    alice.app.ping_every(0.5, bob.eid, 120)
+    lab.run(1)
+    lab.wait_until(lab.is_up, 30)
+    lab.run(60)
+    assert not alice.app.unanswered
 
 
 def test_a_key_that_another_program_removes_is_restored() -> None:

@@ -70,6 +70,14 @@ class Contact:
         return self.seals[:1] if self.state is ContactState.ACTIVE else self.seals
 
     @property
+    def has_current_keys(self) -> bool:
+        """Whether the peer's last message used the newest data keys of both ends.
+
+        Any other may be from the thief of a former key, and has no say about the preshared key.
+        """
+        return self.tunnel.has_current_keys(self.seals[0])
+
+    @property
     def began_at(self) -> float:
         """The time before which none of its messages was sent, as far as that is known."""
         return self.created_at if self.is_fresh else -NEVER

@@ -288,7 +288,7 @@ class PeerProtocol:
         tunnel = contact.tunnel
         number = header.number
         if number == PROBE_NUMBER:
-            tunnel.on_hint(now, packet, contact.began_at)
+            self._on_hint(now, contact, packet)
         if tunnel.path.on_message(source):
             self.flows.repeat_first(now, contact, source)
         if number != PROBE_NUMBER and number not in contact.received:
@@ -297,7 +297,7 @@ class PeerProtocol:
                 return False
             if not self._may_deliver(contact, packet):
                 return False
-            if is_classical:
+            if is_classical and contact.has_current_keys:
                 tunnel.protection.on_classical_packet(contact.began_at)
             contact.received.add(number)
             self._context.replies.deliver.append(packet)
@@ -329,12 +329,15 @@ class PeerProtocol:
         versions, start, fingerprint = payload[_ID_BYTES:].partition(HINT_START)
         tunnel.exit_versions = _IP_VERSIONS.intersection(versions)
         tunnel.on_answer(now, source, self.flows.on_acknowledgement(now, tunnel, number))
-        tunnel.on_hint(now, start + fingerprint, contact.began_at)
+        self._on_hint(now, contact, start + fingerprint)
+
+    def _on_hint(self, now: float, contact: Contact, hint: bytes) -> None:
+        if contact.has_current_keys:
+            contact.tunnel.on_hint(now, hint, contact.began_at)
 
     def _on_key_message(self, now: float, contact: Contact, kind: int, payload: bytes) -> bool:
         tunnel = contact.tunnel
-        # The thief of a former data key must not choose the preshared key of the next sessions.
-        if not (tunnel.protection.is_enabled and tunnel.has_current_keys(contact.seals[0])):
+        if not (tunnel.protection.is_enabled and contact.has_current_keys):
             return False
         tunnel.charge(now, self._settings.contact_cost)
         try:

@@ -6,7 +6,8 @@ is *hybrid* if its handshake used such a key besides X25519, and otherwise *clas
 * The lower data key makes an offer before each handshake, and initiates when it is answered. It
   waits only briefly for a peer that has never been heard, whose messages may be blocked.
 * Until there is a key, a random one keeps a lost message from causing a classical session.
-* A classical session that came about all the same is reset as soon as there is a key.
+* A classical session that came about all the same is reset as soon as there is a key. Only its
+  initiator is sure to know of it, so a session counts as hybrid once the peer's hint denies one.
 * Under "on", a peer that cannot be heard may have lost the key, or may keep it in the kernel while
   its agent is stopped. So a tunnel that stays down is tried both ways, in turns.
 * With a peer that takes no part, a key stays until the next reset. That is when release 0.3 loses
@@ -27,6 +28,9 @@ CHECK_S = 1.0  # between the first two probes for an unsettled key; then with ba
 MAX_CHECK_S = 600.0
 # One turn in so many has the key. Two agents with different keys then share a turn without any.
 TURNS = 3
+# Letters after a hint.
+CLASSICAL_FLAG = b"C"  # A classical session with the sender may still exist.
+REQUIRED_FLAG = b"R"  # The sender accepts no classical packet.
 _KEM = MlKem()
 
 
@@ -49,14 +53,14 @@ class Protection:
         self.exchange = KeyExchange(_KEM)
         self.changed_at = -NEVER  # of the exchange's key
         self.shown_at = -NEVER  # when the peer last showed that key
-        self.checks = 0  # probes since the peer last did
-        # We have initiated or used a session without a key, and no dump has shown that it is gone.
+        self.checks = 0  # probes since the peer last proved the tunnel hybrid
+        # The interface has sent or received without a key, so it may have a classical session.
         self.is_exposed = False
         self._offered_at = -NEVER
         self._checked_at = -NEVER
-        self._is_proven = (
-            False  # The peer has had one of our keys, so it made no classical session.
-        )
+        self._is_replacing = False  # A classical session was reset, and the peer may still use it.
+        self._is_proven = False  # The peer has shown our key, and denied any classical session.
+        self._is_peer_strict = False  # It requires a hybrid tunnel.
         self._was_reset = False  # since the last session
         self._is_suspended = False  # The tunnel is being tried without a key.
         self._random_key: PresharedKey | None = None
@@ -66,7 +70,10 @@ class Protection:
     @property
     def hint(self) -> bytes:
         """What our probes and acknowledgements tell the peer about our key."""
-        return self.exchange.hint if self.is_enabled else b""
+        if not self.is_enabled:
+            return b""
+        classical = CLASSICAL_FLAG if self.is_outdated or self._is_replacing else b""
+        return self.exchange.hint + classical + (REQUIRED_FLAG if self.is_required else b"")
 
     @property
     def kind(self) -> SessionKind:
@@ -82,7 +89,7 @@ class Protection:
     @property
     def holds_packets(self) -> bool:
         """Whether early packets must wait for a key."""
-        return self.is_required and self.packet_key is None
+        return (self.is_required or self._is_peer_strict) and self.packet_key is None
 
     @property
     def is_outdated(self) -> bool:
@@ -118,7 +125,9 @@ class Protection:
     def take_check(self, now: float) -> bool:
         """Return whether to probe the peer of an established tunnel for its key, and record it."""
         wait_s = min(CHECK_S * 2 ** min(self.checks - 1, MAX_DOUBLINGS), MAX_CHECK_S)
-        if not self.is_enabled or self.exchange.is_settled or now < self._checked_at + wait_s:
+        exchange = self.exchange
+        is_known = exchange.is_settled and (self._is_proven or not exchange.is_peer_capable)
+        if not self.is_enabled or is_known or now < self._checked_at + wait_s:
             return False
         self._checked_at = now
         self.checks += 1
@@ -152,6 +161,7 @@ class Protection:
 
     def on_reset(self, now: float) -> None:
         """Record that the interface's sessions with the peer are removed."""
+        self._is_replacing |= self.is_outdated
         self.is_exposed = False
         self._was_reset = True
         self._follow_peer(now)
@@ -163,7 +173,7 @@ class Protection:
             self._drop_key(now)
             self.exchange.is_peer_capable = None
         self.is_exposed = self.exchange.key is None
-        self._was_reset = False
+        self._was_reset = self._is_replacing = False
 
     # The peer's inputs. ``began_at`` is when the message's contact began.
 
@@ -172,9 +182,14 @@ class Protection:
         if not self.is_enabled:
             return
         exchange = self.exchange
-        exchange.on_hint(hint, is_recent=began_at > self.changed_at, is_offerer=is_offerer)
-        if exchange.key is not None and hint == exchange.hint:
+        key_hint = hint.rstrip(CLASSICAL_FLAG + REQUIRED_FLAG)
+        exchange.on_hint(key_hint, is_recent=began_at > self.changed_at, is_offerer=is_offerer)
+        self._is_peer_strict = REQUIRED_FLAG in hint
+        if exchange.key is not None and key_hint == exchange.hint:
             self._on_shown(now)
+            if CLASSICAL_FLAG not in hint:
+                self._is_proven = True
+                self.checks = 0
         self._follow_peer(now)
 
     def on_classical_packet(self, began_at: float) -> None:
@@ -201,14 +216,13 @@ class Protection:
 
     def _on_shown(self, now: float) -> None:
         self.shown_at = now
-        self.checks = 0
-        self._is_proven = True
         self._suspend(now, is_suspended=False)
 
     def _suspend(self, now: float, *, is_suspended: bool) -> None:
         if self._is_suspended != is_suspended and self.exchange.key is not None:
             self.changed_at = now
         self._is_suspended = is_suspended
+        self._is_proven &= not is_suspended
 
     def _follow_peer(self, now: float) -> None:
         is_classical = not self.is_enabled or self.exchange.is_peer_capable is False

@@ -351,7 +351,8 @@ class Tunnel:
         if self.phase is Phase.UP and self.protection.is_outdated:
             self.on(Event.CLASSICAL, now)
         elif self.handshake.state is HandshakeState.PASSIVE:
-            self.handshake.restart_timeout(now, self.timeout_s())
+            if now < self.handshake.changed_at + self._settings.retry_max_s:  # But not for ever.
+                self.handshake.restart_timeout(now, self.timeout_s())
             self.handshake.is_peer_ready |= is_answer and self._is_first_attempt()
             self._initiate_if_ready(now)
 
@@ -370,6 +371,7 @@ class Tunnel:
         if state is None:
             self.on(Event.LOST, now)
         else:
+            self._check_exposure(now, state)
             self._on_activity(now, self.session.on_dump(now, state))
             self.path.on_interface_dump(now, asked, state.endpoint)
         if self.phase is not Phase.PENDING or asked <= self.handshake.changed_at:
@@ -393,8 +395,8 @@ class Tunnel:
         self.session = Session(state, dumped_at=now, established_at=now - age_s, used_at=now)
         has_session = age_s < self._settings.expires_s
         self.protection.adopt(state.preshared_key, was_up=was_up and has_session)
-        if has_session and self.protection.is_required and state.preshared_key is None:
-            self.phase = Phase.UP  # The peer may be sending in that session, so it ends now.
+        if has_session and self.protection.is_required and not (was_up and state.preshared_key):
+            self.phase = Phase.UP  # The peer may be sending in a classical session, which ends now.
             self.on(Event.CLASSICAL, now)
         elif has_session and was_up:
             self.phase = Phase.UP
@@ -508,6 +510,17 @@ class Tunnel:
         if is_ready and self._is_initiator() and not self._awaits_key(now):
             handshake.initiate(now, self.timeout_s())
 
+    def _check_exposure(self, now: float, state: PeerState) -> None:
+        """Reset whatever session the interface has made before it got its preshared key."""
+        protection = self.protection
+        protection.is_exposed |= bool(state.rx_bytes) and state.preshared_key is None
+        if protection.is_outdated and self.handshake.is_open:
+            # A session for which we have sent the response shows no handshake until it is used.
+            if state.rx_bytes or state.last_handshake:
+                self.on(Event.CLASSICAL, now)
+            else:
+                protection.is_exposed = False
+
     def _on_activity(self, now: float, activity: Activity) -> None:
         # A NAT that restarts cuts off a host that only answers, although it misses no reply.
         if self._attachment.outside and activity.received > KEEPALIVE_BYTES:
@@ -516,9 +529,7 @@ class Tunnel:
             self._pause_at = NEVER
             self.on(Event.PAUSED, now)
         if activity.has_handshake and self.handshake.is_open:
-            self.on(Event.CLASSICAL if self.protection.is_outdated else Event.SESSION, now)
-        elif self.protection.is_outdated and self.handshake.is_open:
-            self.protection.is_exposed = False  # Any later handshake needs the key.
+            self.on(Event.SESSION, now)
         if self.phase is Phase.UP:
             self._check_session(now)
         is_in_use = activity.has_handshake or activity.received
