@@ -27,6 +27,7 @@ JUDGED = (
     "agreement",
     "staleness",
     "data flows",
+    "preshared keys",
     "access rules",
     "hostile peers",
     "health",

@@ -35,6 +35,7 @@ from wgmap_chaos.history.records import (
     ServerLoad,
     Stage,
     Subscribed,
+    TunnelKeys,
     Usage,
     Vanished,
     Volley,
@@ -63,6 +64,7 @@ class History:
     dumps: list[DeviceDump] = field(default_factory=list)
     repeated_handshakes: list[RepeatedHandshake] = field(default_factory=list)
     resets: list[Resets] = field(default_factory=list)
+    tunnel_keys: list[TunnelKeys] = field(default_factory=list)
     loads: list[Load] = field(default_factory=list)
     subscribed: list[Subscribed] = field(default_factory=list)
     samples: list[Sample] = field(default_factory=list)
@@ -91,6 +93,7 @@ class History:
             DeviceDump: self.dumps,
             RepeatedHandshake: self.repeated_handshakes,
             Resets: self.resets,
+            TunnelKeys: self.tunnel_keys,
             Load: self.loads,
             Subscribed: self.subscribed,
             Sample: self.samples,

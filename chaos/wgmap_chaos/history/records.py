@@ -217,6 +217,19 @@ class Resets(_Record):
     counts: dict[str, int]  # by the other agent. Hostile peers never consent, and are left out.
 
 
+class TunnelKeys(_Record):
+    """The preshared keys of a tunnel that is up at both ends after a recovery."""
+
+    kind: Literal["tunnel keys"] = "tunnel keys"
+    at: float
+    hashes: dict[str, str | None]  # by agent; None if its interface has no key for the other
+
+    @property
+    def is_agreed(self) -> bool:
+        """Whether both ends have the same key, or both have none."""
+        return len(set(self.hashes.values())) == 1
+
+
 class Load(_Record):
     """A sample of the CPU load, and the rate to which the harness throttled its workload."""
 
@@ -391,6 +404,7 @@ Record: TypeAlias = Annotated[
     | Attempt
     | RepeatedHandshake
     | Resets
+    | TunnelKeys
     | Load
     | Subscribed
     | NameQuery

@@ -14,6 +14,7 @@ from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.ping import first_reply_ms
 from wgmap_chaos.lab.topology import DEFAULT_TENANT, SIGNED_TENANT
 from wgmap_chaos.lab.waiting import Deadline, until
+from wgmap_chaos.workloads import preshared_keys
 from wgmap_chaos.workloads.fleet_process import FleetProcess
 from wgmap_chaos.workloads.renewals import proof_problem
 
@@ -43,6 +44,21 @@ async def converge(lab: Lab, recorder: Recorder, fleet: FleetProcess, deadline: 
             for name in lab.agent_names
         )
     )
+    await _record_preshared_keys(lab, recorder, deadline)
+
+
+async def _record_preshared_keys(lab: Lab, recorder: Recorder, deadline: Deadline) -> None:
+    """Record the keys of all tunnels as soon as their ends agree, or else at the deadline.
+
+    The ends differ while the answer to an offer is under way, so one reading proves no fault.
+    """
+    while True:
+        tunnels = await asyncio.to_thread(lambda: list(preshared_keys.compare(lab.file.agents)))
+        if all(tunnel.is_agreed for tunnel in tunnels) or not deadline.remaining:
+            break
+        await asyncio.sleep(POLL_S)
+    for tunnel in tunnels:
+        recorder.add(tunnel)
 
 
 def _conditions_of_hosts(lab: Lab, fleet: FleetProcess) -> Iterator[tuple[str, FindProblem]]:
