@@ -1,6 +1,8 @@
 """The kernel's WireGuard carries a user's traffic on every kind of path."""
 
 import tomllib
+from functools import partial
+from itertools import starmap
 from pathlib import Path
 
 import pytest
@@ -8,12 +10,13 @@ import tomli_w
 
 from packaged.site import Host, Machine, Site
 from packaged.traffic import connected, lost_during, megabyte_arrives
-from support.waiting import wait_until
+from support.waiting import TIMEOUT_S, wait_until
 from wgmap_agent.host.control_client import request
 
 pytestmark = pytest.mark.netns
 SERVER_CONFIG = Path("/etc/wgmap/server.toml")
 PUBLIC_ADDRESS = "203.0.113.7"
+REKEY_AFTER_TIME_S = 120  # WireGuard's constant
 
 
 async def test_the_relay_carries_traffic_also_while_the_agent_restarts(site: Site) -> None:
@@ -46,6 +49,54 @@ async def test_key_rotations_lose_no_packet(site: Site) -> None:
     assert await lost_during(site, lambda: rotate_keys(site.web1)) == []
     assert await lost_during(site, lambda: rotate_keys(site.web2)) == []
     assert await lost_during(site, lambda: rotate_keys(site.web1, site.web2)) == []
+
+
+def peer_value(host: Host, other: Host, column: str) -> str:
+    """Return what ``wg show`` has in a column for the tunnel from one host to another."""
+    rows = dict(line.split() for line in host.run(f"wg show wgm-data {column}").splitlines())
+    return rows[other.run("wg show wgm-data public-key").strip()]
+
+
+def wait_for_hybrid_tunnel(site: Site) -> str:
+    """Wait until web1 and web2 report a hybrid tunnel, and return their common preshared key."""
+    ends = (site.web1, site.web2), (site.web2, site.web1)
+
+    def is_hybrid(host: Host, other: Host) -> bool:
+        status = host.status()
+        key = other.run("wg show wgm-data public-key").strip()
+        kinds = [peer["kind"] for peer in status["peers"] if peer["key"] == key]
+        return status["settled"] and kinds == ["hybrid"]
+
+    wait_until(lambda: all(starmap(is_hybrid, ends)), lambda: f"hybrid: {site.web1.status()}")
+    keys = {peer_value(host, other, "preshared-keys") for host, other in ends}
+    assert len(keys) == 1
+    assert keys != {"(none)"}
+    return keys.pop()
+
+
+async def test_a_hybrid_tunnel_loses_no_packet_in_a_rekey_or_a_rotation(site: Site) -> None:
+    """The kernel uses a preshared key only in handshakes, so a wrong one shows at the rekey."""
+    ends = (site.web1, site.web2), (site.web2, site.web1)
+
+    def handshakes() -> list[int]:
+        return [int(peer_value(host, other, "latest-handshakes")) for host, other in ends]
+
+    def wait_for_rekey() -> None:
+        former = max(handshakes())
+        timeout_s = REKEY_AFTER_TIME_S + TIMEOUT_S
+        wait_until(lambda: min(handshakes()) > former, "a rekey", timeout_s, max_poll_s=1.0)
+
+    def rotate(*hosts: Host) -> None:
+        rotate_keys(*hosts)
+        keys.append(wait_for_hybrid_tunnel(site))
+
+    keys = [wait_for_hybrid_tunnel(site)]
+    assert await lost_during(site, wait_for_rekey) == []
+    assert wait_for_hybrid_tunnel(site) == keys[0], "a reset would have made a new key"
+
+    for hosts in ((site.web1,), (site.web2,), (site.web1, site.web2)):
+        assert await lost_during(site, partial(rotate, *hosts)) == []
+    assert len(set(keys)) == len(keys), "each rotation renews the key"
 
 
 def test_the_mtu_of_a_path_that_silently_drops_large_packets_is_measured(site: Site) -> None:

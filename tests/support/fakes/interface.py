@@ -15,7 +15,7 @@ from wgmap.wg.interface import (
     PeerState,
     WireGuardError,
 )
-from wgmap.wg.keys import PublicKey
+from wgmap.wg.keys import NO_PRESHARED_KEY, PublicKey
 
 
 class StateDump:
@@ -110,6 +110,9 @@ class MemoryInterface:
             peer = replace(peer, endpoint=change.endpoint)
         if change.keepalive_s is not None:
             peer = replace(peer, keepalive_s=change.keepalive_s)
+        if change.preshared_key is not None:
+            is_removed = change.preshared_key == NO_PRESHARED_KEY
+            peer = replace(peer, preshared_key=None if is_removed else change.preshared_key)
         if change.allowed_ips is not None:
             self._take_from_others(change)
             peer = replace(peer, allowed_ips=change.allowed_ips)

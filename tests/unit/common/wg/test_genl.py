@@ -14,10 +14,11 @@ from wgmap.addresses import Endpoint, IPNetwork
 from wgmap.net import netlink
 from wgmap.wg import genl
 from wgmap.wg.interface import InterfaceConfig, PeerConfig, PeerState
-from wgmap.wg.keys import PrivateKey, PublicKey
+from wgmap.wg.keys import NO_PRESHARED_KEY, PresharedKey, PrivateKey, PublicKey
 
 FAMILY = 30
 KEY = PublicKey(bytes(range(32)))
+PRESHARED = PresharedKey(bytes(range(100, 132)))
 PRIVATE = PrivateKey(bytes(range(32)))
 V4 = Endpoint(ipaddress.ip_address("192.0.2.1"), 51820)
 V6 = Endpoint(ipaddress.ip_address("2001:db8::1"), 51821)
@@ -89,6 +90,15 @@ class TestEncode:
         (request,) = genl.set_device(FAMILY, "wg0", InterfaceConfig(peers=(peer,)))
         (found,) = library(request).get_attr("WGDEVICE_A_PEERS")
         assert found.get_attr("WGPEER_A_FLAGS") == flags
+
+    @pytest.mark.parametrize("key", [PRESHARED, NO_PRESHARED_KEY, None])
+    def test_a_preshared_key_is_set_or_removed_with_zeros_or_left_alone(
+        self, key: PresharedKey | None
+    ) -> None:
+        config = InterfaceConfig(peers=(PeerConfig(KEY, preshared_key=key),))
+        (request,) = genl.set_device(FAMILY, "wg0", config)
+        (peer,) = library(request).get_attr("WGDEVICE_A_PEERS")
+        assert peer.get_attr("WGPEER_A_PRESHARED_KEY") == (key and b64encode(key.secret))
 
     def test_an_empty_configuration_still_produces_one_request(self) -> None:
         (request,) = genl.set_device(FAMILY, "wg0", InterfaceConfig())
@@ -166,6 +176,20 @@ class TestParse:
         assert (peer.allowed_ips, peer.endpoint, peer.keepalive_s) == (nets, V4, 25)
         assert genl.read_dump("wg0", messages).peer(KEY) == peer
 
+    @pytest.mark.parametrize(
+        ("key", "expected"), [(PRESHARED, PRESHARED), (NO_PRESHARED_KEY, None), (None, None)]
+    )
+    @pytest.mark.parametrize("prefix_count", [1, 1200])  # The second takes several messages.
+    def test_a_preshared_key_is_read_and_zeros_mean_none(
+        self, key: PresharedKey | None, expected: PresharedKey | None, prefix_count: int
+    ) -> None:
+        nets = tuple(ipaddress.ip_network((0x0A000000 + n, 32)) for n in range(prefix_count))
+        config = InterfaceConfig(peers=(PeerConfig(KEY, V4, nets, preshared_key=key),))
+        messages = [m for r in genl.set_device(FAMILY, "wg0", config) for m in genl.parse(r)]
+        peer = genl.read_state("wg0", messages, {}).peers[KEY]
+        assert peer.preshared_key == expected
+        assert genl.read_dump("wg0", messages).peer(KEY) == peer
+
     def test_error_and_done_messages_carry_an_error_code(self) -> None:
         error = struct.pack("=IHHIIi", 36, 2, 0, 5, 0, -19) + bytes(16)
         end = struct.pack("=IHHIIi", 20, 3, 0x12, 6, 0, 0)
@@ -179,7 +203,7 @@ class TestParse:
         for datagram in (data, head + data):
             self.parse_or_refuse(datagram)
 
-    @given(st.binary(max_size=60), st.sampled_from([1, 4, 5, 6, 7, 9]))
+    @given(st.binary(max_size=60), st.sampled_from([1, 2, 4, 5, 6, 7, 9]))
     def test_corrupt_peer_attributes_raise_only_format_error(self, data: bytes, kind: int) -> None:
         inner = struct.pack("=HH", 4 + len(data), kind) + data + bytes(-len(data) % 4)
         element = struct.pack("=HH", 4 + len(inner), 0x8000) + inner

@@ -11,9 +11,10 @@ from hypothesis import strategies as st
 from wgmap.addresses import Endpoint
 from wgmap.wg import uapi
 from wgmap.wg.interface import InterfaceConfig, PeerConfig, PeerState, WireGuardError
-from wgmap.wg.keys import KEY_BYTES, PrivateKey, PublicKey
+from wgmap.wg.keys import KEY_BYTES, NO_PRESHARED_KEY, PresharedKey, PrivateKey, PublicKey
 
 KEY = PublicKey(bytes(range(32)))
+PRESHARED = PresharedKey(bytes(range(100, 132)))
 PRIVATE = PrivateKey(bytes(range(32)))
 
 addresses = st.ip_addresses()
@@ -81,6 +82,13 @@ class TestEncode:
             "allowed_ip=fd00::/8",
             "",
         ]
+
+    @pytest.mark.parametrize("key", [PRESHARED, NO_PRESHARED_KEY])
+    def test_a_preshared_key_is_set_in_hex_and_removed_with_zeros(self, key: PresharedKey) -> None:
+        config = InterfaceConfig(peers=(PeerConfig(KEY, preshared_key=key),))
+        assert uapi.encode(config).decode() == (
+            f"set=1\npublic_key={KEY.hex()}\npreshared_key={key.secret.hex()}\n\n"
+        )
 
     def test_unset_fields_are_omitted_from_the_set_request(self) -> None:
         assert uapi.encode(InterfaceConfig()) == b"set=1\n\n"
@@ -284,6 +292,24 @@ class TestParse:
         except (uapi.UapiError, WireGuardError):
             return
         assert all(key == peer.key for key, peer in state.peers.items())
+
+    @pytest.mark.parametrize(
+        ("key", "expected"), [(PRESHARED, PRESHARED), (NO_PRESHARED_KEY, None)]
+    )
+    def test_a_preshared_key_is_read_but_never_printed_and_zeros_mean_none(
+        self, key: PresharedKey, expected: PresharedKey | None
+    ) -> None:
+        reply = f"public_key={KEY.hex()}\npreshared_key={key.secret.hex()}\nerrno=0\n\n"
+        peer = uapi.parse_state("wg0", reply.encode(), {}).peers[KEY]
+        assert peer.preshared_key == expected
+        assert repr(key.secret) not in repr(peer)
+
+    def test_a_truncated_preshared_key_is_refused_without_being_quoted(self) -> None:
+        digits = PRESHARED.secret.hex()[:-2]
+        reply = f"public_key={KEY.hex()}\npreshared_key={digits}\nerrno=0\n\n"
+        with pytest.raises(uapi.UapiError) as refusal:
+            uapi.parse_state("wg0", reply.encode(), {})
+        assert digits[:8] not in str(refusal.value)
 
     def test_an_oversized_reply_is_rejected(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(uapi, "MAX_ANSWER_BYTES", 100)
