@@ -23,6 +23,7 @@ from wgmap_cluster.config import MAX_RESPONDERS
 
 NAMES = (
     "first_reply",
+    "post_quantum",
     "lookups",
     "responders",
     "hostile",

@@ -8,7 +8,7 @@ import asyncio
 import itertools
 import signal
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
 
 from pyroute2.conntrack import Conntrack
@@ -149,14 +149,20 @@ def measure_signed(run: Run) -> Iterator[Sample]:
         run.lab(agents=agents, delay_ms=SIGNED_DELAY_MS) as unsigned,
         run.lab(agents=agents, delay_ms=SIGNED_DELAY_MS, is_signed=True) as signed,
     ):
-        unsigned.settle()
-        signed.settle()
-        for pair in itertools.combinations(signed.agent_names, 2):
-            for system, lab in (("unsigned", unsigned), ("signed", signed)):
-                source, target = map(lab.agent, pair)
-                discover_neighbour(source.netns, target.underlay[0])
-                time.sleep(transit_s(SIGNED_DELAY_MS))
-                yield first_reply_sample(f"{SIGNED_DELAY_MS} ms/{system}", lab.ping(source, target))
+        yield from ping_strangers({"unsigned": unsigned, "signed": signed}, SIGNED_DELAY_MS)
+
+
+def ping_strangers(labs: Mapping[str, Lab], delay_ms: float) -> Iterator[Sample]:
+    """Ping once between every two agents of equal labs, which take turns. The keys name them."""
+    for lab in labs.values():
+        lab.settle()
+    names = next(iter(labs.values())).agent_names
+    for pair in itertools.combinations(names, 2):
+        for system, lab in labs.items():
+            source, target = map(lab.agent, pair)
+            discover_neighbour(source.netns, target.underlay[0])
+            time.sleep(transit_s(delay_ms))
+            yield first_reply_sample(f"{delay_ms} ms/{system}", lab.ping(source, target))
 
 
 def measure_known_peer(run: Run) -> Iterator[Sample]:

@@ -86,8 +86,10 @@ class _Results:
         return f"{table(head, rows)}\nMeasured on {' and '.join(origins)}.\n"
 
 
-def _first_reply(prefix: str, baseline_system: str = "by hand") -> str:
-    results = _Results("first_reply", prefix)
+def _first_reply(
+    prefix: str, baseline_system: str = "by hand", benchmark: str = "first_reply"
+) -> str:
+    results = _Results(benchmark, prefix)
     rows = []
     for delay in results.groups:
         baseline = results.median(f"{delay}/{baseline_system}", "first reply")
@@ -101,6 +103,17 @@ def _first_reply(prefix: str, baseline_system: str = "by hand") -> str:
                 lost = f"{len(values) - len(answered)} of {len(values)}"
                 rows.append((*case.split("/"), typical, ratio, worst, lost))
     return results.table(("one-way delay", "system", "median", "ratio", "worst", "lost"), rows)
+
+
+def _post_quantum_loss() -> str:
+    results = _Results("post_quantum", "loss/")
+    metrics = ("median", "99th percentile", "worst")
+    rows = []
+    for event in results.groups:
+        for mode in ("off", "on"):
+            waits = (results.median(f"{event}/{mode}", metric) for metric in metrics)
+            rows.append((event, mode, *(f"{wait:,.0f} ms" for wait in waits)))
+    return results.table(("case", "setting", *metrics), rows)
 
 
 def _nat_pairs() -> str:
@@ -841,6 +854,8 @@ SECTIONS: dict[str, Callable[[], str]] = {
     "known-name": partial(_first_reply, "known name/"),
     "signed": partial(_first_reply, "signed/", "unsigned"),
     "known-peer": partial(_first_reply, "known peer/"),
+    "post-quantum": partial(_first_reply, "strangers/", "off", "post_quantum"),
+    "post-quantum-loss": _post_quantum_loss,
     "nat-pairs": _nat_pairs,
     "failures": _failures,
     "moves": _moves,
