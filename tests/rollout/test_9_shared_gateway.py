@@ -125,7 +125,8 @@ def test_a_hand_off_from_the_inventory_leads_a_tenant_without_devices_to_its_rou
     link = {"interface": "vx100", "addresses": ["172.20.1.2/30"], "next_hops": ["172.20.1.1"]}
     cove = link | {"instance_id": 3, "routes": ["172.20.0.0/16"]}
     handoffs = {"cove": cove, "gone": cove | {"interface": "vx200"}}
-    fleet.variables |= {"shared_gateway_handoffs": handoffs, "shared_gateway_trunks": ["eth0"]}
+    trunks = ["eth0", "vx100"]  # VRRP runs on the first.
+    fleet.variables |= {"shared_gateway_handoffs": handoffs, "shared_gateway_trunks": trunks}
     assert "gone: " in fleet.play("shared_gateways").output
 
     def handoff() -> object:

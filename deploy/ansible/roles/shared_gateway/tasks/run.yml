@@ -44,7 +44,8 @@
       file: tenants-keepalived.conf
       is_wanted: "{{ shared_gateway_interface != '' }}"
       failed_checks: 15  # A restart of the supervisor must not move the address.
-      tracked_interfaces: "{{ shared_gateway_trunks }}"
+      # keepalived tracks the interface of VRRP anyway, and its check fails if that is named again.
+      tracked_interfaces: "{{ shared_gateway_trunks | reject('eq', shared_gateway_interface) | list }}"
     agent_group_address: "{{ shared_gateway_address }}"
     agent_group_interface: "{{ shared_gateway_interface }}"
     agent_group_vrrp_id: "{{ shared_gateway_vrrp_id }}"
