@@ -58,19 +58,26 @@ _ETH_P_ALL = 3  # linux/if_ether.h
 def check(path: Path) -> list[Finding]:
     """Run all checks for the configuration file ``path``, and list causes before their symptoms.
 
+    A machine of a shared gateway gets the checks of that role, also if it has an agent of its own.
     Raises UnavailableError unless the caller is root.
     """
     if os.geteuid():
         raise UnavailableError("permission denied: run as root")
+    tenants_config = path.with_name(paths.TENANTS_CONFIG.name)
+    of_tenants = tenants_doctor.check(tenants_config) if tenants_config.exists() else []
     try:
         config = load(path)
         load_trust(config.agent.state_dir, is_required=config.agent.signed)
     except WgmapError as error:
-        tenants_config = path.with_name(paths.TENANTS_CONFIG.name)
-        if tenants_config.exists() and not path.exists():
-            return tenants_doctor.check(tenants_config)
+        if of_tenants and not path.exists():
+            return of_tenants
         advice = "`wgmap invite` on a map server, and `wgmap-agent join` here"
-        return [failed("configuration", str(error), advice)]
+        return [failed("configuration", str(error), advice), *of_tenants]
+    return [*_check_host(config), *of_tenants]
+
+
+def _check_host(config: AgentConfig) -> list[Finding]:
+    """Run the checks of a host that has joined."""
     own_lookup = {"op": "resolve", "eid": str(config.agent.prefixes[0].network_address)}
     try:
         control_client.request(config.agent.socket, own_lookup, TUNNEL_TIMEOUT_S)

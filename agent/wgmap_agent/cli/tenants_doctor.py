@@ -1,4 +1,4 @@
-"""``wgmap-agent doctor`` on a machine of a shared gateway, which has no agent of its own."""
+"""``wgmap-agent doctor`` on a machine of a shared gateway."""
 
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
