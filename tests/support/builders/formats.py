@@ -14,4 +14,6 @@ def move_to_next_version(patch: pytest.MonkeyPatch, struct: type, field: str = "
         patch.setattr(struct, "ADDED", {field: commands.VERSION}, raising=False)
     else:
         patch.setattr(struct, "SINCE", commands.VERSION, raising=False)
-    patch.setattr(commands, "_may_be_newer", cache(commands._may_be_newer.__wrapped__))
+    # Both caches depend on the marks, and would carry results from one test into another.
+    for name in ("_may_be_newer", "_nesting_fields"):
+        patch.setattr(commands, name, cache(getattr(commands, name).__wrapped__))
