@@ -116,6 +116,7 @@ async def test_a_group_is_changed_shown_and_deleted(cluster: Cluster) -> None:
             "devices": 1,
             "pools": ["10.66.128.0/24", "fd66::1:0:0/96"],
             "sites": [],
+            "routes": [],
             "pool_size": 254,
             "pool_free": 254 - 1 - 1 - 16,
             "revision": revision(2),

@@ -54,6 +54,7 @@ COMMANDS = {
     "gateway list": ("", "waiting for the server"),
     "gateway show": ("edge", "waiting for the server"),
     "gateway set": ("edge --max-tenants 5", "waiting for the server"),
+    "gateway place": ("edge --tenant acme", "waiting for the server"),
     "gateway delete": ("edge", "waiting for the server"),
     "policy diff": ("POLICY", "waiting for the server"),
     "policy apply": ("POLICY", "waiting for the server"),
