@@ -1,8 +1,8 @@
 """Two tenants of a shared gateway are handed off to the operator's routers.
 
 A veth pair from each machine stands for a VLAN; tests/packaged has a real one. ``acme`` has the
-Internet by its router too, ``bank`` is signed, and ``other`` has no hand-off. All have the same
-addresses. The tests share one lab.
+Internet by its router too, ``bank`` is signed and has only its replies, and ``other`` has no
+hand-off. All have the same addresses. The tests share one lab.
 """
 
 import json
@@ -155,7 +155,7 @@ def isp(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Isp]:
         signer = json.loads(gateway.wgmap("bank", "--json", "trust", "init"))["key"]
         entries = {
             "acme": {"instance_id": 1, "internet": OVERLAY},
-            "bank": {"instance_id": 2, "signer": signer},
+            "bank": {"instance_id": 2, "signer": signer, "internet": OVERLAY[:1]},
         }
         for tenant, group in (("acme", "edge"), ("bank", "shared-gateway")):
             entries[tenant] |= LINK | {"interface": INTERFACES[tenant]}
@@ -245,6 +245,13 @@ def test_a_policy_holds_on_the_link_and_closes_the_way_in(isp: Isp) -> None:
     assert not source_seen(router, phone, own, SERVER)
     lab.wgmap("policy", "remove", "--tenant=acme", "--yes")
     isp.wait_until_online()
+
+
+def test_a_signed_tenant_without_a_policy_gets_only_replies_from_the_internet(isp: Isp) -> None:
+    router = isp.routers["bank"].name
+    phone, own, *_ = isp.phone("bank")
+    wait_until_seen(phone, router, WEB, own)
+    assert not source_seen(router, phone, own, WEB)
 
 
 def test_root_in_the_namespace_sends_no_tagged_frame_and_no_stp(isp: Isp) -> None:

@@ -77,6 +77,7 @@ def make_files(
     if handoff is not None:
         settings["agent"]["routes"] = [*map(str, handoff.routes)]
         settings["gateway"]["routed_networks"] = [*map(str, handoff.internet)]
+        settings["gateway"]["routed_inbound"] = handoff.admits_inbound
         # The link's addresses are no endpoints: a tunnel there would bypass the machine's table.
         unused = [{"prefix": str(each.ip), "priority": UNUSABLE} for each in handoff.addresses]
         settings["underlay"] = {"locator": unused}

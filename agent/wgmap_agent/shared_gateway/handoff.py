@@ -63,8 +63,10 @@ class Handoff(DocumentedSection):
     """Networks behind the router. The tenant reaches those that you approve with `wgmap group set
     --route`."""
     internet: tuple[NetworkField, ...] = Field(default=(), max_length=MAX_ROUTED_NETWORKS)
-    """Networks of the tenant whose Internet traffic goes to the router, without NAT. **Unless the
-    tenant has a policy, the Internet can open connections to the devices in them.**"""
+    """Networks of the tenant whose Internet traffic goes to the router, without NAT."""
+    inbound: bool | None = Field(default=None, strict=True)
+    """**Let the Internet open connections to the devices in `internet`**, while the tenant has no
+    policy; absent: true, but false with a `signer`, because a policy is not signed."""
 
     @model_validator(mode="after")
     def _check(self) -> Self:
@@ -85,6 +87,11 @@ class Handoff(DocumentedSection):
             if overlaps(network, [ip_network(LINK_NETWORK)]):
                 raise ValueError(f"{network} overlaps {LINK_NETWORK}, which the machine uses")
         return self
+
+    @property
+    def admits_inbound(self) -> bool:
+        """The value of ``inbound``, or its default for this tenant."""
+        return self.signer is None if self.inbound is None else self.inbound
 
     @property
     def digest(self) -> str:

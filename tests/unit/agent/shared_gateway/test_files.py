@@ -194,6 +194,23 @@ def test_a_hand_off_offers_its_routes_and_registers_none_of_its_addresses() -> N
 
 
 @pytest.mark.parametrize(
+    ("change", "is_open"),
+    [
+        ({}, True),
+        ({"inbound": False}, False),
+        ({"signer": str(KEY.public)}, False),
+        ({"signer": str(KEY.public), "inbound": True}, True),
+    ],
+)
+def test_a_signed_tenants_devices_are_open_to_the_internet_only_if_the_entry_says_so(
+    change: dict[str, object], is_open: bool
+) -> None:
+    handoff = Handoffs({"acme": ENTRY | change}).valid["acme"]
+    made = files.make_files(listed(), 2, KEY, (), None, handoff)
+    assert tomllib.loads(made["agent.toml"])["gateway"]["routed_inbound"] is is_open
+
+
+@pytest.mark.parametrize(
     ("change", "reason"),
     [
         ({"instance_id": 8}, "the tenant of this name has 7"),
