@@ -1,7 +1,8 @@
 """A tenant's *hand-off*: a link from its namespace to a router of the operator (ADR 48).
 
 Only the machine's own file ties a link to a tenant, in a table ``[handoff.TENANT]``. An entry that
-is invalid, or is meant for another tenant of that name, stops only its own tenant.
+is invalid, or is meant for another tenant of that name, stops only its own tenant. So does an entry
+that has its tenant's former name: the tenant's traffic would otherwise take the machine's NAT.
 
 Both machines have the link and its routes, and only the active one has the addresses. To the
 tenant's agent, the routes are an ordinary LAN of its group. This module does no I/O;
@@ -11,10 +12,11 @@ tenant's agent, the routes are an ordinary LAN of its group. This module does no
 import hashlib
 from collections import Counter
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from ipaddress import ip_network
 from typing import Any, Self
 
-from pydantic import Field, ValidationError, model_validator
+from pydantic import Field, TypeAdapter, ValidationError, model_validator
 
 from wgmap.addresses import IPAddress
 from wgmap.config import (
@@ -146,10 +148,23 @@ class Handoffs:
             if uses[handoff.interface] > 1:
                 self.errors[name] = f"interface: another entry names {handoff.interface} too"
         self.valid = {name: each for name, each in parsed.items() if name not in self.errors}
+        self._by_instance_id = _index(entries, "instance_id", TypeAdapter(int))
+        signers = _index(entries, "signer", TypeAdapter(KeyField))
+        self._by_signer = {bytes(key): name for key, name in signers.items()}
+
+    def __bool__(self) -> bool:
+        """Return whether the file has any entry, valid or not."""
+        return bool(self.valid or self.errors)
 
     def __contains__(self, name: str) -> bool:
         """Return whether the file has an entry of that name, valid or not."""
         return name in self.valid or name in self.errors
+
+    def entry_for(self, name: str, instance_id: TenantId, signer: bytes) -> str | None:
+        """Return the name of the entry that has a tenant's name, or else its ID or its signer."""
+        if name in self:
+            return name
+        return self._by_instance_id.get(instance_id, self._by_signer.get(signer))
 
     def check(self, source: str) -> None:
         """Raise ConfigError for the first invalid entry. ``source`` names the file."""
@@ -163,7 +178,10 @@ class Handoffs:
         is listed with it: see ``derive_certified_keys``.
         """
         handoff = self.valid.get(name)
-        if handoff is None:
+        entry = self.entry_for(name, instance_id, signer)
+        if entry not in {None, name}:
+            reason = f"handoff.{entry} has its instance_id or signer; rename or remove that entry"
+        elif handoff is None:
             reason = self.errors.get(name, "")
         elif handoff.instance_id != instance_id:
             reason = f"instance_id: the tenant of this name has {instance_id}"
@@ -176,3 +194,13 @@ class Handoffs:
         if reason:
             raise ConfigError(f"its hand-off in tenants.toml: {reason}")
         return handoff
+
+
+def _index(entries: Mapping[str, Any], key: str, parser: TypeAdapter[Any]) -> dict[Any, str]:
+    """Return the entries' names by their value of one key, even if their other keys are invalid."""
+    names = {}
+    for name, entry in entries.items():
+        if isinstance(entry, Mapping) and key in entry:
+            with suppress(ValidationError):
+                names[parser.validate_python(entry[key])] = name
+    return names

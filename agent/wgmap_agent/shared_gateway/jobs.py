@@ -15,7 +15,7 @@ from wgmap.wg.keys import PrivateKey
 from wgmap_agent.shared_gateway import files
 from wgmap_agent.shared_gateway.config import TenantsConfig
 from wgmap_agent.shared_gateway.core import Core, Job, Plan, Step, Version
-from wgmap_agent.shared_gateway.handoff import REFUSED, Handoff, Handoffs
+from wgmap_agent.shared_gateway.handoff import REFUSED, Handoffs
 from wgmap_agent.shared_gateway.slots import Slots
 from wgmap_agent.shared_gateway.workers import RELEASE, Workers
 
@@ -39,8 +39,13 @@ class Planner(NamedTuple):
         basis = f"{RELEASE}/{files.settings_digest(*settings)}"
         # Until the tenant is found to match its entry, it keeps no hand-off that it has.
         link = REFUSED if tenant.name in self.handoffs else ""
+        handoff = None
         try:
-            handoff = self._find_handoff(tenant) if link else None
+            if self.handoffs:
+                _, identity = files.find_member(tenant, seat)
+                claims = tenant.name, identity.agent.instance_id, tenant.signer
+                link = "" if self.handoffs.entry_for(*claims) is None else REFUSED
+                handoff = self.handoffs.of(*claims)
             link = handoff.digest if handoff else ""
             content = files.make_files(tenant, seat, self.key, *settings, handoff)
             digests = files.digest(content), files.certified_digest(content)
@@ -51,10 +56,6 @@ class Planner(NamedTuple):
         else:
             return Plan(Version(tenant.id, *digests, basis, link), content, handoff=handoff)
         return Plan(Version(tenant.id, "", "", basis, link), {}, refusal)
-
-    def _find_handoff(self, tenant: ListedTenant) -> Handoff | None:
-        _, identity = files.find_member(tenant, self.config.seat)
-        return self.handoffs.of(tenant.name, identity.agent.instance_id, tenant.signer)
 
 
 class JobRunner:

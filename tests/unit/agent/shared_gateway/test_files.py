@@ -233,7 +233,25 @@ def test_a_wrong_hand_off_refuses_its_tenant_and_no_other(
     plan = plan_with(entries)
     assert reason in plan.refusal
     assert (plan.handoff, plan.version.handoff) == (None, REFUSED)
-    assert plan_with(entries, replace(listed(), name="other")) == plan_with({})
+    other = replace(listed(IDENTITY.replace("instance_id = 7", "instance_id = 9")), name="other")
+    assert plan_with(entries, other) == plan_with({}, other)
+    assert not plan_with(entries, other).refusal
+
+
+@pytest.mark.parametrize("change", [{}, {"colour": "red"}], ids=["valid", "invalid"])
+def test_a_renamed_tenant_is_refused_and_does_not_get_the_machines_nat(
+    change: dict[str, object],
+) -> None:
+    plan = plan_with({"acme": ENTRY | change}, replace(listed(), name="renamed"))
+    assert "handoff.acme has its instance_id or signer" in plan.refusal
+    assert (plan.files, plan.version.handoff) == ({}, REFUSED)
+
+
+def test_a_signed_tenant_is_refused_also_with_a_new_name_and_a_new_instance_id() -> None:
+    handoffs = Handoffs({"acme": ENTRY | {"signer": str(KEY.public)}})
+    assert handoffs.of("renamed", TenantId(9), bytes(THROWAWAY.public)) is None
+    with pytest.raises(ConfigError, match=r"handoff\.acme has its instance_id or signer"):
+        handoffs.of("renamed", TenantId(9), bytes(KEY.public))
 
 
 def test_a_signed_tenant_gets_a_hand_off_only_with_the_signer_in_the_file() -> None:
