@@ -132,6 +132,7 @@ class Handoffs:
     Attributes:
         valid: The valid entries, by the tenant's name.
         errors: What is wrong with each of the others, likewise.
+        interfaces: The operator's interfaces that any entry names, valid or not.
     """
 
     def __init__(self, entries: Mapping[str, Any]) -> None:
@@ -148,6 +149,8 @@ class Handoffs:
             if uses[handoff.interface] > 1:
                 self.errors[name] = f"interface: another entry names {handoff.interface} too"
         self.valid = {name: each for name, each in parsed.items() if name not in self.errors}
+        named = _index(entries, "interface", TypeAdapter(InterfaceField))
+        self.interfaces: list[str] = [each for each in named if not each.startswith(LINK_PREFIX)]
         self._by_instance_id = _index(entries, "instance_id", TypeAdapter(int))
         signers = _index(entries, "signer", TypeAdapter(KeyField))
         self._by_signer = {bytes(key): name for key, name in signers.items()}

@@ -333,10 +333,10 @@ class Supervisor:
         self._wake()
 
     def _seal_handoffs(self) -> None:
-        """Keep the machine from hearing any hand-off, also one whose tenant is not served."""
-        for handoff in self._handoffs.valid.values():
+        """Keep the machine from hearing any hand-off, also one whose entry is invalid or unused."""
+        for interface in self._handoffs.interfaces:
             with suppress(WgmapError):  # Its tenant's status has the reason.
-                handoff_link.seal(handoff.interface)
+                handoff_link.seal(interface)
 
     async def _limit_neighbours(self) -> None:
         """Have all slots inspected if some may exceed their ARP/ND quota by far.

@@ -270,3 +270,16 @@ def test_an_interface_that_two_entries_name_goes_to_neither() -> None:
     assert sorted(handoffs.errors) == ["a", "b", "d"]
     with pytest.raises(ConfigError, match=r"the file: handoff\.d: "):
         handoffs.check("the file")
+
+
+def test_the_interface_of_an_invalid_entry_is_sealed_too_unless_its_name_is_at_fault() -> None:
+    entries = {
+        "a": ENTRY,
+        "b": ENTRY,
+        "c": ENTRY | {"interface": "bond0.3", "routes": ["172.20.0.1/16"]},
+        "d": ENTRY | {"interface": "a\nlink del eth0"},
+        "e": ENTRY | {"interface": "wgmap-t3-in"},
+        "f": {},
+        "g": 1,
+    }
+    assert Handoffs(entries).interfaces == ["bond0.100", "bond0.3"]
