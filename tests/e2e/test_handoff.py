@@ -320,6 +320,29 @@ def test_a_wrong_entry_and_a_missing_interface_harm_only_their_tenants(isp: Isp)
     assert machine.thread("acme") == thread
 
 
+def test_a_vxlan_to_a_public_address_is_refused_and_an_invalid_entry_is_sealed(isp: Isp) -> None:
+    machine = isp.gateway.standby()
+    remotes = {"public": PUBLIC[0], "private": "10.9.9.9", "mistyped": "10.9.9.9"}
+    for vni, (name, remote) in enumerate(remotes.items(), 1):
+        vxlan = f"link add {name} up type vxlan id {vni} dstport 4789 remote {remote}"
+        machine.namespace.ip(*vxlan.split())
+    changes = {
+        "bank": {"interface": "private"},
+        "other": LINK | {"instance_id": 3, "interface": "public"},
+        "gone": {"interface": "mistyped"},
+    }
+
+    def is_as_expected() -> bool:
+        problems = machine.problems()
+        is_refused = f"the public address {PUBLIC[0]}" in problems.get("other", "")
+        is_sealed = all("NOARP" in machine.namespace.ip("link", "show", name) for name in remotes)
+        return is_refused and is_sealed and problems.get("bank") == ""
+
+    with changed_entries(machine, **changes):
+        wait_until(is_as_expected, machine.describe)
+    isp.gateway.wait_until_serving(*TENANTS)
+
+
 def test_a_suspension_ends_the_link_even_if_the_tenant_has_renamed_it(isp: Isp) -> None:
     lab = isp.gateway.lab
     inside = isp.active.namespace_of("acme")

@@ -20,9 +20,12 @@ import socket
 import struct
 from collections.abc import Iterable
 from contextlib import closing, suppress
+from ipaddress import ip_address
 from typing import Any, NamedTuple
 
+from wgmap.addresses import IPAddress
 from wgmap.errors import ConfigError
+from wgmap.internet import is_public
 from wgmap.net import neighbour_discovery, netlink, socket_filter, sysctl, tc
 from wgmap.net.errors import NetworkError, named_errors, suppress_errno
 from wgmap.net.routes import IPInterface
@@ -115,14 +118,36 @@ def _find_use(interface: str) -> str:
     return ""
 
 
-def _list(command: str) -> Any:
-    return json.loads(iproute2.ip([command], "-json"))
+def _list(command: str, *options: str) -> Any:
+    return json.loads(iproute2.ip([command], "-json", *options))
 
 
 def attach(interface: str, namespace: str) -> None:
-    """Give a new namespace the link. In the mode passthru, no second one fits on an interface."""
+    """Give a new namespace the link. In the mode passthru, no second one fits on an interface.
+
+    Raises ConfigError if other tenants could send into the link.
+    """
+    if remote := _find_public_remote(interface):
+        raise ConfigError(
+            f"its hand-off: {interface} is a tunnel to the public address {remote}, which other"
+            " tenants reach through the machine's NAT; give both ends private addresses"
+        )
     link = f"name {INTERFACE} index {INDEX} link {interface} netns {namespace}"
     iproute2.ip([f"link add {link} type macvlan mode passthru"])
+
+
+def _find_public_remote(interface: str) -> IPAddress | None:
+    """Return the far end of a tunnel such as VXLAN, unless the machine closes its range to tenants.
+
+    That end knows the machine only by its address, which is also that of the tenants' exits.
+    """
+    (link,) = _list(f"link show dev {interface}", "-details")
+    tunnel = link.get("linkinfo", {}).get("info_data", {})
+    with suppress(ValueError):  # It is no tunnel, or its far end is "any".
+        remote = ip_address(tunnel.get("remote") or tunnel.get("remote6", ""))
+        if is_public(remote):
+            return remote
+    return None
 
 
 # In a tenant's namespace
