@@ -267,6 +267,13 @@ def test_root_in_the_namespace_sends_no_tagged_frame_and_no_stp(isp: Isp) -> Non
     assert arrived == frames[-1:]
 
 
+def test_a_deleted_tc_filter_is_restored(isp: Isp) -> None:
+    tc = partial(isp.gateway.standby().namespace.run, "tc")
+    place = "dev", INTERFACES["acme"]
+    tc("qdisc", "delete", *place, "clsact")
+    wait_until(lambda: "bpf" in tc("filter", "show", *place, "egress"), "the filter is back")
+
+
 def test_a_neighbour_on_the_link_never_reaches_the_machine(isp: Isp) -> None:
     machine = isp.active
     router = isp.routers["acme"]

@@ -40,6 +40,7 @@ _RTM_DELLINK = 17
 _RTM_GETLINK = 18
 _RTM_NEWADDR = 20
 _RTM_DELADDR = 21
+_RTM_GETTFILTER = 46
 _IFLA_ADDRESS = 1
 _IFLA_IFNAME = 3
 _IFLA_GROUP = 27
@@ -48,6 +49,9 @@ _IFA_F_NODAD = 0x02
 _IFF_NOARP = 0x80
 _IFINFOMSG = struct.Struct("=4xiI4x")  # index, flags
 _IFADDRMSG = struct.Struct("=BBBxI")  # family, prefix length, flags, index
+_TCMSG = struct.Struct("=4xiIII")  # index, handle, parent, priority and protocol
+_TC_H_EGRESS = 0xFFFF_FFF3  # of the qdisc clsact
+_FILTER_HANDLE = 1
 _TC_ACT_OK = 0
 _TC_ACT_SHOT = 2
 _ETHERTYPE_OFFSET = 12
@@ -66,6 +70,7 @@ _ONLY_UNTAGGED_IP = (
 
 
 class _Link(NamedTuple):
+    number: int  # the index
     flags: int
     group: int
     hardware_address: bytes
@@ -90,9 +95,9 @@ def seal(interface: str) -> None:
         raise ConfigError(f"its hand-off: {interface} {use}; give the tenant an unused interface")
     with suppress_errno(errno.ENOENT):  # The kernel may have no IPv6.
         sysctl.write("net", "ipv6", "conf", interface, "disable_ipv6", value=1)
-    if not is_sealed:
+    if not is_sealed or not _has_filter(link):
         program = socket_filter.as_bytecode(_ONLY_UNTAGGED_IP)
-        place = f"dev {interface} egress protocol all priority {tc.PRIORITY} handle 1"
+        place = f"dev {interface} egress protocol all prio {tc.PRIORITY} handle {_FILTER_HANDLE}"
         iproute2.tc(
             [
                 f"qdisc replace dev {interface} clsact",
@@ -100,6 +105,15 @@ def seal(interface: str) -> None:
             ]
         )
         iproute2.ip([f"link set dev {interface} arp off group {HANDOFF_GROUP}"])
+
+
+def _has_filter(link: _Link) -> bool:
+    """Return whether a link still has the seal's tc filter, which a network manager may delete."""
+    selector = _TCMSG.pack(link.number, _FILTER_HANDLE, _TC_H_EGRESS, tc.PRIORITY << 16)
+    try:
+        return bool(_ask(_RTM_GETTFILTER, selector))
+    except NetworkError:  # The error depends on what is missing: the qdisc, or only the filter.
+        return False
 
 
 def _find_use(interface: str) -> str:
@@ -200,10 +214,10 @@ def delete() -> None:
 def _read_link(index: int = 0, name: str = "") -> _Link:
     selector = netlink.string_attribute(_IFLA_IFNAME, name) if name else b""
     (body,) = _ask(_RTM_GETLINK, _IFINFOMSG.pack(index, 0) + selector)
-    _, flags = _IFINFOMSG.unpack_from(body)
+    number, flags = _IFINFOMSG.unpack_from(body)
     attributes = netlink.parse_attributes(body, _IFINFOMSG.size)
     (group,) = struct.unpack("=I", attributes[_IFLA_GROUP])
-    return _Link(flags, group, attributes.get(_IFLA_ADDRESS, b""))
+    return _Link(number, flags, group, attributes.get(_IFLA_ADDRESS, b""))
 
 
 def _ask(kind: int, body: bytes, flags: int = 0) -> list[bytes]:
