@@ -1,8 +1,8 @@
 """Two tenants of a shared gateway are handed off to the operator's routers.
 
 A veth pair from each machine stands for a VLAN; tests/packaged has a real one. ``acme`` has the
-Internet by its router too, ``bank`` is signed, and ``other`` has no hand-off. All have the same
-addresses. The tests share one lab.
+Internet by its router too, ``bank`` is signed and has only its replies, and ``other`` has no
+hand-off. All have the same addresses. The tests share one lab.
 """
 
 import json
@@ -155,7 +155,7 @@ def isp(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Isp]:
         signer = json.loads(gateway.wgmap("bank", "--json", "trust", "init"))["key"]
         entries = {
             "acme": {"instance_id": 1, "internet": OVERLAY},
-            "bank": {"instance_id": 2, "signer": signer},
+            "bank": {"instance_id": 2, "signer": signer, "internet": OVERLAY[:1]},
         }
         for tenant, group in (("acme", "edge"), ("bank", "shared-gateway")):
             entries[tenant] |= LINK | {"interface": INTERFACES[tenant]}
@@ -247,6 +247,13 @@ def test_a_policy_holds_on_the_link_and_closes_the_way_in(isp: Isp) -> None:
     isp.wait_until_online()
 
 
+def test_a_signed_tenant_without_a_policy_gets_only_replies_from_the_internet(isp: Isp) -> None:
+    router = isp.routers["bank"].name
+    phone, own, *_ = isp.phone("bank")
+    wait_until_seen(phone, router, WEB, own)
+    assert not source_seen(router, phone, own, WEB)
+
+
 def test_root_in_the_namespace_sends_no_tagged_frame_and_no_stp(isp: Isp) -> None:
     start = "ffffffffffff020000000066"
     kinds = "810000c80800", "88a800c80800", "0026424203", "0800"
@@ -258,6 +265,13 @@ def test_root_in_the_namespace_sends_no_tagged_frame_and_no_stp(isp: Isp) -> Non
         assert done.returncode == 0, done.stderr
         arrived = [frame.hex() for frame in drain(wire) if frame.hex().startswith(start)]
     assert arrived == frames[-1:]
+
+
+def test_a_deleted_tc_filter_is_restored(isp: Isp) -> None:
+    tc = partial(isp.gateway.standby().namespace.run, "tc")
+    place = "dev", INTERFACES["acme"]
+    tc("qdisc", "delete", *place, "clsact")
+    wait_until(lambda: "bpf" in tc("filter", "show", *place, "egress"), "the filter is back")
 
 
 def test_a_neighbour_on_the_link_never_reaches_the_machine(isp: Isp) -> None:
@@ -311,6 +325,29 @@ def test_a_wrong_entry_and_a_missing_interface_harm_only_their_tenants(isp: Isp)
     isp.plug_in("bank", machine)
     wait_for_problems()
     assert machine.thread("acme") == thread
+
+
+def test_a_vxlan_to_a_public_address_is_refused_and_an_invalid_entry_is_sealed(isp: Isp) -> None:
+    machine = isp.gateway.standby()
+    remotes = {"public": PUBLIC[0], "private": "10.9.9.9", "mistyped": "10.9.9.9"}
+    for vni, (name, remote) in enumerate(remotes.items(), 1):
+        vxlan = f"link add {name} up type vxlan id {vni} dstport 4789 remote {remote}"
+        machine.namespace.ip(*vxlan.split())
+    changes = {
+        "bank": {"interface": "private"},
+        "other": LINK | {"instance_id": 3, "interface": "public"},
+        "gone": {"interface": "mistyped"},
+    }
+
+    def is_as_expected() -> bool:
+        problems = machine.problems()
+        is_refused = f"the public address {PUBLIC[0]}" in problems.get("other", "")
+        is_sealed = all("NOARP" in machine.namespace.ip("link", "show", name) for name in remotes)
+        return is_refused and is_sealed and problems.get("bank") == ""
+
+    with changed_entries(machine, **changes):
+        wait_until(is_as_expected, machine.describe)
+    isp.gateway.wait_until_serving(*TENANTS)
 
 
 def test_a_suspension_ends_the_link_even_if_the_tenant_has_renamed_it(isp: Isp) -> None:

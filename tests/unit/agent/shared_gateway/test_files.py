@@ -209,6 +209,23 @@ def test_a_hand_off_offers_its_routes_and_registers_none_of_its_addresses() -> N
 
 
 @pytest.mark.parametrize(
+    ("change", "is_open"),
+    [
+        ({}, True),
+        ({"inbound": False}, False),
+        ({"signer": str(KEY.public)}, False),
+        ({"signer": str(KEY.public), "inbound": True}, True),
+    ],
+)
+def test_a_signed_tenants_devices_are_open_to_the_internet_only_if_the_entry_says_so(
+    change: dict[str, object], is_open: bool
+) -> None:
+    handoff = Handoffs({"acme": ENTRY | change}).valid["acme"]
+    made = files.make_files(listed(), 2, KEY, (), None, handoff)
+    assert tomllib.loads(made["agent.toml"])["gateway"]["routed_inbound"] is is_open
+
+
+@pytest.mark.parametrize(
     ("change", "reason"),
     [
         ({"instance_id": 8}, "the tenant of this name has 7"),
@@ -231,7 +248,25 @@ def test_a_wrong_hand_off_refuses_its_tenant_and_no_other(
     plan = plan_with(entries)
     assert reason in plan.refusal
     assert (plan.handoff, plan.version.handoff) == (None, REFUSED)
-    assert plan_with(entries, replace(listed(), name="other")) == plan_with({})
+    other = replace(listed(IDENTITY.replace("instance_id = 7", "instance_id = 9")), name="other")
+    assert plan_with(entries, other) == plan_with({}, other)
+    assert not plan_with(entries, other).refusal
+
+
+@pytest.mark.parametrize("change", [{}, {"colour": "red"}], ids=["valid", "invalid"])
+def test_a_renamed_tenant_is_refused_and_does_not_get_the_machines_nat(
+    change: dict[str, object],
+) -> None:
+    plan = plan_with({"acme": ENTRY | change}, replace(listed(), name="renamed"))
+    assert "handoff.acme has its instance_id or signer" in plan.refusal
+    assert (plan.files, plan.version.handoff) == ({}, REFUSED)
+
+
+def test_a_signed_tenant_is_refused_also_with_a_new_name_and_a_new_instance_id() -> None:
+    handoffs = Handoffs({"acme": ENTRY | {"signer": str(KEY.public)}})
+    assert handoffs.of("renamed", TenantId(9), bytes(THROWAWAY.public)) is None
+    with pytest.raises(ConfigError, match=r"handoff\.acme has its instance_id or signer"):
+        handoffs.of("renamed", TenantId(9), bytes(KEY.public))
 
 
 def test_a_signed_tenant_gets_a_hand_off_only_with_the_signer_in_the_file() -> None:
@@ -250,3 +285,16 @@ def test_an_interface_that_two_entries_name_goes_to_neither() -> None:
     assert sorted(handoffs.errors) == ["a", "b", "d"]
     with pytest.raises(ConfigError, match=r"the file: handoff\.d: "):
         handoffs.check("the file")
+
+
+def test_the_interface_of_an_invalid_entry_is_sealed_too_unless_its_name_is_at_fault() -> None:
+    entries = {
+        "a": ENTRY,
+        "b": ENTRY,
+        "c": ENTRY | {"interface": "bond0.3", "routes": ["172.20.0.1/16"]},
+        "d": ENTRY | {"interface": "a\nlink del eth0"},
+        "e": ENTRY | {"interface": "wgmap-t3-in"},
+        "f": {},
+        "g": 1,
+    }
+    assert Handoffs(entries).interfaces == ["bond0.100", "bond0.3"]
