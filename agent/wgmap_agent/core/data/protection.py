@@ -53,7 +53,7 @@ class Protection:
         self.exchange = KeyExchange(_KEM)
         self.changed_at = -NEVER  # of the exchange's key
         self.shown_at = -NEVER  # when the peer last showed that key
-        self.checks = 0  # probes since the peer last proved the tunnel hybrid
+        self.checks = 0  # probes since the peer last showed a new key
         # The interface has sent or received without a key, so it may have a classical session.
         self.is_exposed = False
         self._offered_at = -NEVER
@@ -106,15 +106,20 @@ class Protection:
             return self._random_key
         return exchange.key
 
-    def delays_handshake(self, now: float, wait_s: float, *, is_heard: bool) -> bool:
+    def delays_handshake(self, now: float, timeout_s: float, *, is_heard: bool) -> bool:
         """Return whether our initiation should wait for the answer to our offer.
 
-        It waits only ``wait_s`` unless the peer ``is_heard`` in this setup, and takes part.
+        ``timeout_s`` is the handshake's. ``is_heard``: the peer has sent a message in this setup.
         """
         exchange = self.exchange
-        is_expected = self.is_required or (is_heard and exchange.is_peer_capable is True)
-        is_late = now >= self._offered_at + wait_s
-        return exchange.is_offering and (is_expected or not is_late)
+        if not exchange.is_offering:
+            return False
+        if exchange.key is None and self.interface_key(is_pending=True) is not None:
+            return True  # No handshake succeeds with the random key.
+        wait_s = timeout_s / 2  # At its own timeout the peer initiates, and the two would cross.
+        if not (is_heard and exchange.is_peer_capable):
+            wait_s = min(wait_s, self._settings.answer_wait_s)
+        return now < self._offered_at + wait_s
 
     def take_message(self, now: float) -> tuple[MessageType, bytes]:
         """Return the offer or answer that is due, and record that it was sent."""
@@ -189,7 +194,6 @@ class Protection:
             self._on_shown(now)
             if CLASSICAL_FLAG not in hint:
                 self._is_proven = True
-                self.checks = 0
         self._follow_peer(now)
 
     def on_classical_packet(self, began_at: float) -> None:
@@ -215,6 +219,8 @@ class Protection:
         return True
 
     def _on_shown(self, now: float) -> None:
+        if self.shown_at < self.changed_at:
+            self.checks = 0
         self.shown_at = now
         self._suspend(now, is_suspended=False)
 

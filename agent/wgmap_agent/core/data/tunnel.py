@@ -499,9 +499,8 @@ class Tunnel:
             self.protection.exchange.withdraw()
 
     def _awaits_key(self, now: float) -> bool:
-        # Our initiation must arrive before the peer's timeout, at which it would cross the peer's.
-        wait_s = min(self._settings.answer_wait_s, self.timeout_s() / 2)
-        return self.protection.delays_handshake(now, wait_s, is_heard=self.heard_at >= self.since)
+        is_heard = self.heard_at >= self.since
+        return self.protection.delays_handshake(now, self.timeout_s(), is_heard=is_heard)
 
     def _initiate_if_ready(self, now: float) -> None:
         """Send the initiation if that is our part, the peer is ready, and the key is agreed."""
