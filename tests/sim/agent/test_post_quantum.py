@@ -199,6 +199,20 @@ def test_a_peer_that_has_lost_the_key_answers_one_round_trip_later(
 
 
 @each_order
+@pytest.mark.parametrize("idle_s", [0.0, EXPIRY_S])
+def test_a_host_that_reboots_with_its_clock_set_back_gets_a_new_key(
+    reverse: bool, idle_s: float
+) -> None:
+    lab, alice, bob = start(0.02, reverse, ("required", "required"))
+    connect(lab, alice, bob)
+    lab.run(idle_s)
+    bob.clock_offset_s = -1000
+    bob.reboot()
+    lab.run(5)
+    assert lab.time_ping(bob, alice) < 2, lab.trace()
+
+
+@each_order
 @pytest.mark.parametrize("lost", LONG_MESSAGES)
 @pytest.mark.parametrize("count", [1, 2, 4])
 def test_lost_offers_or_answers_cause_no_classical_session(

@@ -141,13 +141,17 @@ class KeyExchange:
             self.message = self.offered.to_bytes(_NUMBER_BYTES) + public_key
         return MessageType.KEY_OFFER, self.message
 
+    def on_reset(self) -> None:
+        """Accept the next offer whatever its number, since the peer's clock may have gone back."""
+        self.received = 0
+
     def on_offer(self, offer: bytes, data_keys: bytes, *, is_recent: bool) -> None:
         """Answer an offer: a repeated one as before, an older one not at all. Raises ValueError."""
         digest = sha256(data_keys + offer).digest()
         number = int.from_bytes(offer[:_NUMBER_BYTES])
         if digest == self.answered:
             self.is_due |= bool(self.message)
-        elif number > self.received or is_recent:  # The peer's clock may have been set back.
+        elif number > self.received or is_recent:
             secret, ciphertext = self.kem.encapsulate(offer[_NUMBER_BYTES:])
             self._agree(secret, digest + ciphertext)
             self.received = max(self.received, number)

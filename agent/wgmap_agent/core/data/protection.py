@@ -166,6 +166,7 @@ class Protection:
 
     def on_reset(self, now: float) -> None:
         """Record that the interface's sessions with the peer are removed."""
+        self.exchange.on_reset()
         self._is_replacing |= self.is_outdated
         self.is_exposed = False
         self._was_reset = True

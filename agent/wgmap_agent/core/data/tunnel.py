@@ -500,7 +500,8 @@ class Tunnel:
 
     def _awaits_key(self, now: float) -> bool:
         is_heard = self.heard_at >= self.since
-        return self.protection.delays_handshake(now, self.timeout_s(), is_heard=is_heard)
+        timeout_s = self.timeout_s(2 * self._settings.answer_wait_s)  # The peer may know the RTT.
+        return self.protection.delays_handshake(now, timeout_s, is_heard=is_heard)
 
     def _initiate_if_ready(self, now: float) -> None:
         """Send the initiation if that is our part, the peer is ready, and the key is agreed."""

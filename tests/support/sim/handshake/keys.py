@@ -170,7 +170,9 @@ class KeyChecker:
                 left = faults._replace(reboots=faults.reboots - 1)
                 yield f"{index} reboots", _after(state, index, agent, left)
         if faults.resets:
-            agent = _thaw(state.agents[LOW])
+            agent, peer = map(_thaw, state.agents)
+            peer.on_reset()
+            state = state._replace(agents=(state.agents[LOW], _freeze(peer)))
             agent.withdraw()
             agent.offer()
             yield "a reset", _after(state, LOW, agent, faults._replace(resets=faults.resets - 1))

@@ -221,7 +221,7 @@ def test_a_signed_tenants_devices_are_open_to_the_internet_only_if_the_entry_say
     change: dict[str, object], is_open: bool
 ) -> None:
     handoff = Handoffs({"acme": ENTRY | change}).valid["acme"]
-    made = files.make_files(listed(), 2, KEY, (), None, handoff)
+    made = files.make_files(listed(), 2, KEY, files.MachineSettings((), None), handoff)
     assert tomllib.loads(made["agent.toml"])["gateway"]["routed_inbound"] is is_open
 
 
