@@ -183,7 +183,9 @@ class Slots:
 
     def mark(self, slot: int, version: Version) -> None:
         """Record a slot's installed ``Version``, which marks the slot as complete."""
-        replace_file(self.directory(slot) / _VERSION, " ".join(version).encode(), is_durable=False)
+        # Release 0.3 reads this file after a rollback, and knows no word for a hand-off.
+        words = version if version.handoff else version[:-1]
+        replace_file(self.directory(slot) / _VERSION, " ".join(words).encode(), is_durable=False)
 
     def has_too_many_neighbours(self, slot: int) -> bool:
         """Return whether a slot's namespace exists, and exceeds its quota of neighbour entries."""
