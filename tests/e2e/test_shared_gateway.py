@@ -34,6 +34,7 @@ from support.signals import kill
 from support.waiting import TIMEOUT_S, wait_until
 from wgmap.clock import now
 from wgmap.errors import WgmapError
+from wgmap.net import conntrack
 from wgmap.protocol import trust
 from wgmap.protocol.shared_gateways import derive_keys
 from wgmap.wg.keys import PrivateKey, PublicKey
@@ -567,6 +568,10 @@ def test_a_tenant_that_exhausts_its_conntrack_quota_causes_no_loss_for_other_ten
                 time.sleep(1 / PACKETS_PER_S)  # The limit on packets must not be the cause.
         assert 0 < arrived < 2 * CONNECTIONS
         use_exit(gateway, 1)
+    # Conntrack keeps these entries for 30 s, and the next tests would meet the used-up quota.
+    for namespace in evil, holder(gateway).namespace:
+        with namespace.entered():
+            conntrack.flush()
 
 
 def test_the_machine_shows_the_notes_of_a_tenants_agent_and_stays_healthy(
