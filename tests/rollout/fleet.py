@@ -53,6 +53,8 @@ T = TypeVar("T")
 class Fleet:
     """The machines of a rollout test: three map servers, a spare server and three agents."""
 
+    eids = EIDS  # the agents' addresses inside the overlay
+
     def __init__(
         self,
         site: Site,
@@ -194,12 +196,12 @@ class Fleet:
     def watch(self, source: str = "a1", target: str = "a2", asker: str = "a3") -> Watching:
         """Return a context manager that measures a flow between agents, and a third's lookups."""
         # Until the tunnel is established, packets pass through the agents, which tests then stop.
-        for name, peer in ((source, eid(target)), (target, eid(source))):
+        for name, peer in ((source, self.eids[target]), (target, self.eids[source])):
             element = f"inet wgmap_wgm-tun up4_32 {{ {peer} }}"
             check = f"ping -nc1 -W2 {peer} && nft 'get element {element}'"
             self.until(partial(self.on, name, check), f"{name} has a tunnel to {peer}")
         near, far = (self.site.machines[name].netns for name in (source, target))
-        return watching(near, far, eid(target), self.socket(asker))
+        return watching(near, far, self.eids[target], self.socket(asker))
 
     def completed(self, name: str, *words: str) -> list[str]:
         """Return the completions that a machine's shell offers for the last word."""

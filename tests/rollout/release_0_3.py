@@ -27,14 +27,25 @@ def packages() -> Path:
     return directory
 
 
+def check_out(directory: Path) -> None:
+    """Write the release's sources into a new directory. Raises SiteError."""
+    directory.mkdir()
+    with tempfile.NamedTemporaryFile() as archive:
+        run("git", "-C", REPOSITORY, "archive", f"--output={archive.name}", COMMIT)
+        run("tar", "--extract", f"--file={archive.name}", f"--directory={directory}")
+
+
+def read(path: str) -> str:
+    """Return the text of one of the release's files. Raises SiteError."""
+    return run("git", "-C", REPOSITORY, "show", f"{COMMIT}:{path}")
+
+
 def _build(work: Path) -> Path:
     """Build the packages into a new directory below ``work``, and return it."""
     source = work / "source"
     directory = work / "packages"
-    source.mkdir()
+    check_out(source)
     directory.mkdir()
-    run("git", "-C", REPOSITORY, "archive", f"--output={work}/source.tar", COMMIT)
-    run("tar", "--extract", f"--file={work}/source.tar", f"--directory={source}")
     script = source / "scripts/suite.sh"
     build = "env", f"WGMAP_ROOTS={suites.CACHE}", script, "build", "bookworm", source, work, "--"
     wheelhouse = run(*build, "scripts/wheelhouse.sh", work, timeout_s=suites.BUILD_S).split()[-1]

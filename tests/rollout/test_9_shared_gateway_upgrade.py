@@ -6,7 +6,6 @@ bytes through the exit, which the usage must show exactly.
 These tests have machines of their own, so this file also runs alone.
 """
 
-import json
 import re
 import shutil
 from collections.abc import Iterator
@@ -16,10 +15,10 @@ from pathlib import Path
 import pytest
 
 from rollout import release_0_3, suites
-from rollout.commands import run
+from rollout.exit_usage import ExitUsage, with_exit
 from rollout.fleet import SPARE
 from rollout.gateways import CLOSE_API, GATEWAY, OPEN_API, SEATS, GatewayFleet
-from rollout.site import CONTROL_HOST, NETWORK, Site
+from rollout.site import Site
 from wgmap import __version__
 
 pytestmark = [
@@ -28,33 +27,23 @@ pytestmark = [
     pytest.mark.skipif(suites.CHOSEN.name != "bookworm", reason="it needs the packages of 0.3"),
 ]
 OLD = release_0_3.VERSION
-PUBLIC = "203.0.113.53"  # on the control host
-BURST_BYTES = 10_000  # in each direction
-BURST = f"ping -nq -c10 -i0.1 -W9 -s972 {PUBLIC}"
 OLD_UNITS = [f"wgmap-tenant-{name}@{slot}" for name in ("agent", "resolver") for slot in (0, 1)]
 
 
 class Pair(GatewayFleet):
     """One server, and a pair with two tenants. The first one has the phone and an exit."""
 
-    bursts = 0
+    def __init__(self, site: Site, packages: Path) -> None:
+        super().__init__(site, packages, ["ms1"])
+        self._usage = ExitUsage(self, "acme", SPARE, SEATS)
 
     def use_exit(self) -> None:
         self.check_phone()
-        self.on(SPARE, BURST)
-        self.bursts += 1
+        self._usage.send()
 
     def check_usage(self) -> None:
-        """Send a last burst, after which bytes that were lost or counted twice would show."""
-
-        def totals() -> set[int]:
-            [usage] = json.loads(self.on("ms1", "wgmap usage --json --tenant acme"))
-            return {usage["exit_in"], usage["exit_out"]}
-
-        self.use_exit()
-        wanted = self.bursts * BURST_BYTES
-        self.until(lambda: min(totals()) >= wanted, f"the usage reaches {wanted} bytes")
-        assert totals() == {wanted}
+        self.check_phone()
+        self._usage.check()
 
     def takeovers(self) -> int:
         """Return how often keepalived has taken the address, on both machines."""
@@ -91,10 +80,7 @@ def fleet(packages: Path) -> Iterator[Pair]:
         dist = site.directory / "dist"
         shutil.copytree(packages, dist)
         shutil.copytree(release_0_3.packages(), dist / "earlier")
-        pair = Pair(site, dist, ["ms1"])
-        run("ip", "-n", site.bridge, "address", "add", PUBLIC, "dev", "br0")
-        for name in SEATS:
-            pair.on(name, f"ip route add default via {NETWORK}.{CONTROL_HOST}")
+        pair = Pair(site, dist)
         # Release 0.3 must not get this setting, and the first worker must have it.
         pair.variables["shared_gateway_tenants_per_worker"] = 1
         pair.release = OLD
@@ -103,7 +89,7 @@ def fleet(packages: Path) -> Iterator[Pair]:
         pair.add_tenant("bolt")
         for name in SEATS:
             pair.wait_until_served(name)
-        pair.connect_phone(file.replace("AllowedIPs = ", f"AllowedIPs = {PUBLIC}/32, "))
+        pair.connect_phone(with_exit(file))
         pair.on(SPARE, f"systemd-run ping {GATEWAY}")
         yield pair
 
