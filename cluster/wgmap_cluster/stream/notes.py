@@ -66,9 +66,14 @@ def connected_notes(status: LogStatus) -> dict[str, ServerNote]:
 
 
 def outdated_servers(log: LogReader, version: int) -> list[str]:
-    """Return the other servers that cannot read a format version, or whose note is missing."""
-    notes = {name: ServerNote.decode(other.note) for name, other in log.status().others.items()}
-    return sorted(name for name, note in notes.items() if note is None or note.reads < version)
+    """Return the other servers that are not known to read a format version.
+
+    A disconnected server is among them, because it may have been stopped for a rollback.
+    """
+    status = log.status()
+    notes = connected_notes(status)
+    able = {name for name, note in notes.items() if note.reads >= version}
+    return sorted(status.others.keys() - able)
 
 
 class ClusterTime:

@@ -184,6 +184,14 @@ def test_a_server_counts_as_outdated_until_it_reports_the_new_format_version(
     assert outdated_servers(log, 2) == []
 
 
+def test_a_disconnected_server_counts_as_outdated_whatever_it_has_reported() -> None:
+    """It may have been stopped for a rollback."""
+    log = ClusterLog(Machine())
+    log.others = {"ms2": _status("ms2", 2), "ms3": _status("ms3", 2)}
+    log.lose("ms3")
+    assert outdated_servers(log, 2) == ["ms3"]
+
+
 def test_a_command_whose_rows_use_a_newer_field_is_refused_until_all_servers_upgrade() -> None:
     machine = Driver().machine
     command = encode(commands.Note("note", "", "", ORIGIN, tenant=DEFAULT_TENANT))
