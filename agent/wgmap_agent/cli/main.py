@@ -289,6 +289,9 @@ def enable_gateway(
     with Progress("wgmap-agent") as progress:
         progress.say("waiting until the gateway runs")
         status = gateway.enable(config, key, resolvers, preshared_keys)
+    if preshared_keys:
+        warning = f"release 0.3 refuses gateway.preshared_keys_file, which {config} now has"
+        click.echo(f"wgmap-agent: warning: {warning}; remove it before a rollback", err=True)
     description = formatting.describe_gateway(status)
     print_result(status, f"The gateway runs, also after a reboot: {description}.")
 

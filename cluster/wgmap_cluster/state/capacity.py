@@ -4,14 +4,17 @@ Release 0.3 has lower limits, and is not made for more. So the command that firs
 them also sets ``Cluster.is_extended``, a field of format version 2. That command is refused while
 a server reads only version 1. Afterwards every snapshot and backup has version 2, so such a server
 cannot join, and stops with an error if it returns. The field is never reset. The first group
-with routes, which 0.3 would take for pools, sets it too.
+with routes, which 0.3 would take for pools, sets it too. Since that ends the way back to 0.3, only
+the cluster's operators may give such a command, and they are warned.
 """
+
+from collections.abc import Iterable
 
 from msgspec.structs import replace
 
 from wgmap.protocol.shared_gateways import LOW_SLOTS
-from wgmap_cluster.state.commands import Applied, Reason, RefusedError, version_of
-from wgmap_cluster.state.rows import Cluster, Gateway, Peer
+from wgmap_cluster.state.commands import Applied, Reason, RefusedError, version_of, version_of_rows
+from wgmap_cluster.state.rows import Cluster, Gateway, Peer, Row
 from wgmap_cluster.state.state import State
 
 MAX_TENANTS = 200_000  # without the default tenant
@@ -26,11 +29,26 @@ UPGRADE_ADVICE = (
     f" more than {LOW_SLOTS:,} tenants on a shared gateway, or a group's routes,"
     " every server must be running, with release 0.4 or later"
 )
+EXTENDED_WARNING = (
+    "this change is the first that needs release 0.4. No server can return to 0.3 any more,"
+    " except by restoring an older backup"
+)
+
+
+def format_version(state: State) -> int:
+    """Return the format version that a server must read to hold this state."""
+    return version_of(state.cluster)
+
+
+def check_tenants_rows(state: State, rows: Iterable[Row]) -> None:
+    """Raise RefusedError if a tenant's command would raise the cluster's format version."""
+    if version_of_rows(rows) > format_version(state):
+        raise RefusedError(Reason.FIRST_USE, "ask the cluster's operator to make this change")
 
 
 def check_joining_server(state: State, reads: int) -> None:
     """Raise RefusedError if a server that reads up to this format version could not catch up."""
-    if reads < version_of(state.cluster):
+    if reads < format_version(state):
         raise RefusedError(Reason.NEEDS_UPGRADE, f"upgrade this machine; {UPGRADE_ADVICE}")
 
 

@@ -35,6 +35,7 @@ MAX_RESPONSE_BYTES = 1 << 30  # A list of 100,000 peers or mappings has about 30
 # The header that marks a change which another server may have made already. If all of its values
 # are in effect, the server then answers 200 although If-Match names the state before the change.
 REPETITION = "Wgmap-Repetition"
+WARNING = "Wgmap-Warning"  # the header with a consequence of a change for the whole cluster
 _NEXT_LINK = re.compile(r'\?([^?>]*)>; rel="next"')  # finds the query of the next page
 _ERRORS_BY_STATUS: dict[int, type[WgmapError]] = {
     ConfigError.http_status: ConfigError,
@@ -139,7 +140,8 @@ class Client:
     state on which it was decided: see ``read_etag`` and ``change``.
 
     All methods raise the WgmapError that matches the response's status, or UnavailableError if no
-    server can be reached. JSON is decoded by ``text.loads``.
+    server can be reached. JSON is decoded by ``text.loads``. ``warnings`` collects the responses'
+    WARNING headers.
     """
 
     def __init__(
@@ -159,6 +161,7 @@ class Client:
         )
         self._token = token
         self._headers = headers or {}
+        self.warnings: list[str] = []
         self.progress = progress or Progress("wgmap")
         self.progress.say(f"waiting for the server at {self.targets[0]}")
 
@@ -253,6 +256,8 @@ class Client:
                 with _exchange(self.targets[0], timeout_s, method, path, body, headers) as response:
                     if _ERRORS_BY_STATUS.get(response.status) is UnavailableError:
                         _read_json(response)  # raises the error
+                    if warning := response.getheader(WARNING):
+                        self.warnings.append(warning)
                     has_yielded = True
                     yield response
                     return

@@ -66,6 +66,7 @@ _ERRORS: dict[Reason, type[WgmapError]] = {
     Reason.LOCKED: ForbiddenError,
     Reason.CHANGEOVER: ForbiddenError,
     Reason.MANAGED: ForbiddenError,
+    Reason.FIRST_USE: ForbiddenError,
     Reason.TENANT_SUSPENDED: ForbiddenError,
     Reason.CHANGED: ChangedError,
     Reason.TOKEN_REVOKED: ForbiddenError,

@@ -23,6 +23,7 @@ from wgmap_cluster.admin.ports import Port
 from wgmap_cluster.listeners import certificates
 from wgmap_cluster.log.interface import LogStatus, OperatorsLog
 from wgmap_cluster.log.voters import OperatorsVoters, voter_names
+from wgmap_cluster.state import capacity
 from wgmap_cluster.state.machine import Machine, digest
 from wgmap_cluster.state.rows import DEFAULT_TENANT_ROW, Role
 from wgmap_cluster.stream.messages import CountersView
@@ -140,7 +141,7 @@ class Status:
             "last_revocation": state.cluster.last_revocation,
             "mappings": counts.mappings,
             "restoring": facts.restoring,
-            "format_version": self._machine.version,
+            "format_version": capacity.format_version(self._machine.state),
         }
 
     def show_counters(self) -> CountersView:

@@ -20,7 +20,7 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 from pydantic import ValidationError
 
-from wgmap.cli.api_client import REPETITION
+from wgmap.cli.api_client import REPETITION, WARNING
 from wgmap.clock import now
 from wgmap.config import describe_validation_error
 from wgmap.daemon.log import Logger
@@ -44,7 +44,9 @@ from wgmap_cluster.admin.api.route import (
 )
 from wgmap_cluster.admin.tokens import Person, Principal
 from wgmap_cluster.log.interface import LogError
+from wgmap_cluster.state import capacity
 from wgmap_cluster.state.commands import Origin
+from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Author, Role, Token
 from wgmap_cluster.stream.notes import ClusterTime
 
@@ -69,7 +71,7 @@ _VERSION = re.compile("[0-9]{1,9}")
 _LOG = Logger("admin")
 
 
-def make_handler(route: Route, barrier: ReadBarrier) -> Handler:
+def make_handler(route: Route, barrier: ReadBarrier, machine: Machine) -> Handler:
     """Return the aiohttp handler of a route, which lets WgmapErrors pass to ``problems``.
 
     This handler is the only caller of the route's function, and authorises on every listener.
@@ -87,9 +89,13 @@ def make_handler(route: Route, barrier: ReadBarrier) -> Handler:
         headers = {}
         if route.position:  # It is read first, so the answer reflects all events up to it.
             headers[LAST_EVENT_ID] = route.position(request[CALLER], arguments.get("tenant"))
+        version = capacity.format_version(machine.state)
         result = route.function(**arguments)
         if inspect.isawaitable(result):
             result = await result
+        is_operators_change = route.method != "GET" and not request[CALLER].is_tenant
+        if is_operators_change and capacity.format_version(machine.state) > version:
+            headers[WARNING] = capacity.EXTENDED_WARNING
         return await _respond(route, request, result, headers)
 
     return handle

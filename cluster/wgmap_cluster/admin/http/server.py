@@ -142,7 +142,8 @@ def make_app(routes: Iterable[Route], api: AdminApi, guard: Guard | None = None)
     app[LOG_LIMIT] = RateLimiter(LOGGED_LINES)
     # Unlike add_get and add_routes, add_route adds no HEAD: only the listed routes are served.
     for route in routes:
-        app.router.add_route(route.method, route.path, make_handler(route, api.barrier))
+        handler = make_handler(route, api.barrier, api.machine)
+        app.router.add_route(route.method, route.path, handler)
     for path in ui_files.FILES:
         app.router.add_route("GET", path, ui_files.send)
     app.on_response_prepare.append(_harden)

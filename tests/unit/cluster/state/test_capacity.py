@@ -12,7 +12,7 @@ from wgmap_cluster.admin import backup
 from wgmap_cluster.replica.evaluation import evaluate
 from wgmap_cluster.state import capacity, commands
 from wgmap_cluster.state.commands import Command, Done, Reason, Refused, encode
-from wgmap_cluster.state.machine import Machine, SnapshotError
+from wgmap_cluster.state.machine import Machine, SnapshotError, digest
 from wgmap_cluster.state.rows import Cluster, Gateway, Role, Row, Tenant, Token, pack
 
 
@@ -83,6 +83,10 @@ def test_a_gateway_for_more_tenants_than_release_0_3_has_slots_needs_all_servers
     assert refusal == Refused(Reason.NEEDS_UPGRADE, f"upgrade ms3; {capacity.UPGRADE_ADVICE}")
     driver.done(command)
     assert driver.machine.state.cluster.is_extended
+
+
+def test_the_digest_covers_a_new_field_once_it_is_used() -> None:
+    assert digest([[Cluster()]]) != digest([[Cluster(is_extended=True)]])
 
 
 def test_the_default_tenant_is_not_counted(monkeypatch: pytest.MonkeyPatch) -> None:
