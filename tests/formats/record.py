@@ -43,7 +43,6 @@ POLICY = '[rules.web]\nfrom = ["*"]\nto = ["web"]\nports = ["tcp/443"]\n'
 BEFORE_SNAPSHOT = """
 server remove ms2
 gateway add edge --address=192.0.2.200 --key={key}
-gateway set edge --max-tenants=7
 gateway add spare --address=192.0.2.201 --key={key}
 gateway delete spare --yes
 tenant add acme --overlay=10.20.0.0/16 --pool=10.20.0.0/24 --domain=acme.example --description=Café
@@ -56,6 +55,10 @@ tenant add former --overlay=10.30.0.0/16 --pool=10.30.0.0/24
 device add tablet --tenant=former --key={key}
 peer delete tablet --tenant=former --yes
 tenant set former --gateway=none
+gateway set edge --max-tenants=5000
+tenant add hosted --overlay=10.40.0.0/16 --pool=10.40.0.0/24
+gateway place edge --tenant=hosted
+group add vrf --tenant=hosted --prefix=10.40.1.1/32 --route=10.40.50.0/24
 token create former --role=read
 token create edge-1 --role=gateway --gateway=edge --seat=1
 """
@@ -108,12 +111,13 @@ def record_invitations(lab: Lab, out: Path) -> None:
 
 def report_seat(lab: Lab) -> None:
     """Report some traffic, as a machine of the shared gateway does."""
-    client = Client(lab.paths.socket("ms1"))
+    version = {shared_gateways.VERSION_HEADER: str(shared_gateways.MACHINE_VERSION)}
+    client = Client(lab.paths.socket("ms1"), headers=version)
     tenants = client.get(shared_gateways.tenants_path("edge", 1))["tenants"]
     traffic = {"epoch": "0123456789abcdef", "gateway_in": 1000, "gateway_out": 2000}
     report = {
         "counters": {tenant["id"]: traffic for tenant in tenants},
-        "slots": [tenant["slot"] for tenant in tenants],
+        "slots": [*(tenant["slot"] for tenant in tenants), shared_gateways.SLOTS - 1],
     }
     client.change("POST", shared_gateways.seat_path("edge", 1), report)
     Deadline(TIMEOUT_S).wait(lambda: read_state(lab).state.usage, lambda: "the usage is stored")

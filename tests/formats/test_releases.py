@@ -38,13 +38,14 @@ from wgmap_cluster.policy.rules import Document
 from wgmap_cluster.runtime import state_dir
 from wgmap_cluster.signing import directory
 from wgmap_cluster.state import commands, policies, rows, rules
-from wgmap_cluster.state.machine import Machine
+from wgmap_cluster.state.machine import Machine, digest
 from wgmap_cluster.state.prefixes import text
 from wgmap_cluster.state.state import State
 from wgmap_cluster.supervisor import supervisor
 
 HERE = Path(__file__).parent
 RELEASES = sorted(path.name for path in HERE.glob("[0-9]*"))
+DIGEST_OF_0_3 = "d8faa809afbade380ff90b4f09ed438429fa893f594f1f001fc39ab38b3255d6"
 
 
 @pytest.fixture(params=RELEASES)
@@ -124,12 +125,27 @@ def test_this_release_is_recorded_with_every_kind_of_row() -> None:
     assert recorded == {table.__name__ for table in rows.TABLES}
 
 
+@pytest.mark.parametrize("release", ["0.4"], indirect=True)
+def test_release_0_4_is_recorded_with_its_new_fields_in_use(state: State) -> None:
+    assert state.cluster.is_extended
+    assert state.gateways["edge"].max_tenants == 5000
+    assert 4999 in state.seats[1, b"edge"].occupied()
+    assert list(map(text, peer(state, "vrf", "hosted").spec.group_routes)) == ["10.40.50.0/24"]
+
+
 def test_a_snapshot_and_the_log_after_it_give_the_same_state(release: Path, state: State) -> None:
     report = check_state(release / "server")
     assert 0 < report.snapshot_index < report.last_index
     assert report.members == ("ms1",)
     assert_recorded_rows(release, state)
     assert_customers(release, state)
+
+
+def test_the_state_of_release_0_3_has_the_digest_that_that_release_reports(tmp_path: Path) -> None:
+    """Otherwise the servers of a cluster would seem to disagree during its upgrade."""
+    machine = Machine()
+    replay(shutil.copytree(HERE / "0.3/server", tmp_path / "server"), machine)
+    assert digest(machine.copies()).hex() == DIGEST_OF_0_3
 
 
 def test_the_state_is_read_without_any_rule(release: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -208,11 +224,11 @@ def restored(opened: backup_file.Opened) -> State:
     chunks = list(rows.pack(converted, backup.ROWS_BYTES))
     chunks += rows.pack(converter.finish(), backup.ROWS_BYTES)
     new = Driver()
-    digest = b"d" * 32
-    new.done(commands.RestoreBegin(digest, new.machine.state.cluster.control_prefix, ORIGIN))
+    identity = b"d" * 32
+    new.done(commands.RestoreBegin(identity, new.machine.state.cluster.control_prefix, ORIGIN))
     for number, chunk in enumerate(chunks, 1):
-        new.done(commands.RestoreRows(digest, number, chunk))
-    new.done(commands.RestoreEnd(digest, len(chunks), "", ORIGIN))
+        new.done(commands.RestoreRows(identity, number, chunk))
+    new.done(commands.RestoreEnd(identity, len(chunks), "", ORIGIN))
     return new.machine.state
 
 
