@@ -40,9 +40,9 @@ def format_version(state: State) -> int:
     return version_of(state.cluster)
 
 
-def check_tenants_rows(state: State, rows: Iterable[Row]) -> None:
+def check_rows(state: State, rows: Iterable[Row], *, by_tenant: bool) -> None:
     """Raise RefusedError if a tenant's command would raise the cluster's format version."""
-    if version_of_rows(rows) > format_version(state):
+    if by_tenant and version_of_rows(rows) > format_version(state):
         raise RefusedError(Reason.FIRST_USE, "ask the cluster's operator to make this change")
 
 

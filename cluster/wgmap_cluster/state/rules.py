@@ -114,8 +114,7 @@ def decide(state: State, command: commands.Command) -> Applied:
     if origin is not None:  # The other commands come from agents, servers or a backup.
         signed_tenants.check_rows(state, applied.rows, origin)
         applied = capacity.admit_routes(state, applied)
-    if tenant is not None:
-        capacity.check_tenants_rows(state, applied.rows)
+        capacity.check_rows(state, applied.rows, by_tenant=tenant is not None)
     if not state.cluster.restoring:  # A backup may have a tenant whose limit was lowered.
         # Sites follow after the checks above, which would refuse this change of a group.
         applied = sites.follow(state, applied, by_tenant=tenant is not None)
