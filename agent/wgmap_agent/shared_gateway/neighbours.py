@@ -2,8 +2,12 @@
 
 All namespaces share these tables, and the kernel has no limit for one of them. Root in a namespace
 could fill them through links of its own, and then no tunnel of the machine could send. So the
-tables are enlarged, and the supervisor replaces a namespace that exceeds its share. Constants are
-those of linux/neighbour.h. All functions raise NetworkError.
+tables are enlarged, and the supervisor replaces a namespace that exceeds its share.
+
+A hand-off's link is the exception: any neighbour on it, and any device that scans it, causes
+entries there. Those are only deleted, and the kernel asks again for the ones that it needs.
+
+Constants are those of linux/neighbour.h. All functions raise NetworkError.
 """
 
 import errno
@@ -14,14 +18,15 @@ from contextlib import closing
 from wgmap.net import netlink, sysctl
 from wgmap.net.errors import NetworkError, named_errors, suppress_errno
 
-SHARE = 256  # An honest tenant has one entry.
+SHARE = 256  # An honest tenant has one entry, besides those of a hand-off.
 TABLE_SIZE = 1 << 20  # in each table; the kernel's default is 1,024
+_RTM_DELNEIGH = 29
 _RTM_GETNEIGH = 30
 _RTM_GETNEIGHTBL = 66
 _NDTA_CONFIG = 5
 _NUD_NOARP = 0x40
 _NTF_EXT_LEARNED = 0x10
-_NDMSG = struct.Struct("=8xHBx")  # state, flags
+_NDMSG = struct.Struct("=4xiHBx")  # the link's index, state, flags
 _NDTMSG = struct.Struct("=B3x")  # family
 _NDT_CONFIG = struct.Struct("=4xI")  # entries
 
@@ -78,14 +83,25 @@ def _count_entries(family: int) -> int:
     return int(_NDT_CONFIG.unpack_from(config)[0]) if config else 0
 
 
-def exceeds_share() -> bool:
+def exceeds_share(handoff_index: int) -> bool:
     """Return whether the calling thread's namespace has more than SHARE neighbour entries.
 
     Those of tunnels do not count: devices can cause them, and the kernel evicts them at any time.
-    It never evicts an entry that is marked as learned externally.
+    It never evicts an entry that is marked as learned externally. Those of the link with
+    ``handoff_index`` do not count either, and are deleted if they alone exceed SHARE.
     """
     request = netlink.request(_RTM_GETNEIGH, netlink.NLM_F_DUMP, bytes(_NDMSG.size))
+    lasting = 0
+    of_handoff = []
     with named_errors("list neighbours"), closing(netlink.Netlink(socket.NETLINK_ROUTE)) as kernel:
-        entries = map(_NDMSG.unpack_from, kernel.ask(request))
-    lasting = [state for state, flags in entries if state != _NUD_NOARP or flags & _NTF_EXT_LEARNED]
-    return len(lasting) > SHARE
+        for entry in kernel.ask(request):
+            index, state, flags = _NDMSG.unpack_from(entry)
+            if index == handoff_index:
+                of_handoff.append(entry)
+            elif state != _NUD_NOARP or flags & _NTF_EXT_LEARNED:
+                lasting += 1
+        if len(of_handoff) > SHARE:
+            for entry in of_handoff:
+                with suppress_errno(errno.ENOENT):  # It has expired meanwhile.
+                    kernel.ask(netlink.request(_RTM_DELNEIGH, netlink.NLM_F_ACK, entry))
+    return lasting > SHARE

@@ -190,7 +190,7 @@ class Slots:
     def has_too_many_neighbours(self, slot: int) -> bool:
         """Return whether a slot's namespace exists, and exceeds its quota of neighbour entries."""
         with suppress(FileNotFoundError), _entered(self._netns(slot)):
-            return neighbours.exceeds_share()
+            return neighbours.exceeds_share(handoff_link.INDEX)
         return False
 
     def disconnect(self, slot: int) -> None:

@@ -36,7 +36,7 @@ from wgmap.net.errors import NetworkError
 from wgmap.net.rawport import build_packet
 from wgmap.protocol import nat_probe
 from wgmap.protocol.shared_gateways import LOW_SLOTS, SLOTS, TenantBytes, ports_of
-from wgmap_agent.shared_gateway import machine_rules, neighbours, unanswered
+from wgmap_agent.shared_gateway import handoff_link, machine_rules, neighbours, unanswered
 from wgmap_agent.shared_gateway.addresses import HARDWARE_ADDRESS, link_of
 from wgmap_agent.shared_gateway.config import TenantsConfig
 from wgmap_agent.shared_gateway.machine_rules import FRAGMENT_BURST, Machine, Shares, Tenant
@@ -825,4 +825,24 @@ def test_a_namespace_with_too_many_neighbour_table_entries_is_detected(
     for tenant, namespace in site.inside.items():
         with namespace.entered():
             assert neighbours.count_all() > neighbours.SHARE
-            assert neighbours.exceeds_share() == (tenant == ACME)
+            assert neighbours.exceeds_share(handoff_link.INDEX) == (tenant == ACME)
+
+
+def test_too_many_neighbours_on_a_hand_off_are_deleted_and_do_not_count(site: Site) -> None:
+    """Any host on that link can cause them."""
+    namespace = site.inside[ACME]
+    namespace.ip("link", "add", "handoff", "index", str(handoff_link.INDEX), "up", "type", "veth")
+
+    def add_and_count(numbers: range) -> int:
+        lines = (
+            f"neighbour add 172.20.{number >> 8}.{number & 255} lladdr {HARDWARE_ADDRESS}"
+            " dev handoff nud permanent"
+            for number in numbers
+        )
+        namespace.ip("-batch", "-", text="\n".join(lines))
+        with namespace.entered():
+            assert not neighbours.exceeds_share(handoff_link.INDEX)
+        return len(namespace.ip("-4", "neighbour", "show", "dev", "handoff").splitlines())
+
+    assert add_and_count(range(1, 101)) == 100
+    assert add_and_count(range(101, 101 + neighbours.SHARE)) == 0
