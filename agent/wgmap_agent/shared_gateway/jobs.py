@@ -1,7 +1,7 @@
 """Carries out the jobs that ``core`` gives, on the slots and through the workers."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from ipaddress import IPv4Address
@@ -32,8 +32,11 @@ class Planner(NamedTuple):
     resolvers: tuple[IPv4Address, ...]
     handoffs: Handoffs
 
-    def plan(self, tenant: ListedTenant) -> Plan:
-        """Return a tenant's files and their version, or why its entry in the list is unusable."""
+    def plan(self, tenant: ListedTenant, namesakes: Container[str] = ()) -> Plan:
+        """Return a tenant's files and their version, or why its entry in the list is unusable.
+
+        ``namesakes`` are the names of the listed tenants for which the file has a hand-off.
+        """
         seat = self.config.seat
         machine = files.MachineSettings(
             self.resolvers, self.config.enforced_max_age_hours, self.config.post_quantum
@@ -45,7 +48,7 @@ class Planner(NamedTuple):
         try:
             if self.handoffs:
                 _, identity = files.find_member(tenant, seat)
-                claims = tenant.name, identity.agent.instance_id, tenant.signer
+                claims = tenant.name, identity.agent.instance_id, tenant.signer, namesakes
                 link = "" if self.handoffs.entry_for(*claims) is None else REFUSED
                 handoff = self.handoffs.of(*claims)
             link = handoff.digest if handoff else ""
@@ -85,7 +88,7 @@ class JobRunner:
         """Do a job. An error is a problem of its tenant alone."""
         if job.step is Step.PLAN:
             assert self.planner is not None
-            plan = await self._in_thread(self.planner.plan, job.tenant)
+            plan = await self._in_thread(self.planner.plan, job.tenant, job.namesakes)
             self._core.on_plan(now(), job, plan)
         elif job.step is Step.INSPECT:
             is_sound = await self._in_thread(self._inspect, job.slot)

@@ -262,6 +262,13 @@ def test_a_renamed_tenant_is_refused_and_does_not_get_the_machines_nat(
     assert (plan.files, plan.version.handoff) == ({}, REFUSED)
 
 
+def test_a_mistyped_instance_id_stops_only_the_tenant_that_the_entry_names() -> None:
+    planner = jobs.Planner(MACHINE, KEY, (), Handoffs({"acme": ENTRY | {"instance_id": 8}}))
+    bank = replace(listed(IDENTITY.replace("instance_id = 7", "instance_id = 8")), name="bank")
+    assert planner.plan(bank, {"acme"}) == plan_with({}, bank)
+    assert "instance_id: the tenant of this name has 7" in planner.plan(listed(), {"acme"}).refusal
+
+
 def test_a_signed_tenant_is_refused_also_with_a_new_name_and_a_new_instance_id() -> None:
     handoffs = Handoffs({"acme": ENTRY | {"signer": str(KEY.public)}})
     assert handoffs.of("renamed", TenantId(9), bytes(THROWAWAY.public)) is None
