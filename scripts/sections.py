@@ -77,6 +77,11 @@ class _Results:
     def median(self, case: str, metric: str) -> float:
         return median(self.values(case, metric))
 
+    def total(self, case: str, suffix: str) -> float:
+        """Return the sum of the medians of a case's metrics whose names end with ``suffix``."""
+        metrics = (metric for each, metric in self._series if each == self._prefix + case)
+        return sum(self.median(case, metric) for metric in metrics if metric.endswith(suffix))
+
     def table(self, head: tuple[str, ...], rows: Iterable[tuple[str, ...]]) -> str:
         """Return a table, followed by the date, commit and machine of its figures."""
         origins = dict.fromkeys(
@@ -534,6 +539,11 @@ def _headline() -> str:
             "median pause in a flow when both ends change their address at once",
             f"**{move_s:.2f} s**",
         ),
+        (
+            "largest sizes that have run, each on its own and without delay",
+            f"**{sizing.TENANTS_IN_LARGE_RUN:,} tenants** in a cluster;"
+            f" **{sizing.measured_pair().tenants:,}** on a pair of gateways",
+        ),
     )
     head = f"[measured](docs/internals/benchmarks.md) with {pauses.backend}, at 20 ms one-way delay"
     return table((head, ""), rows)
@@ -720,34 +730,15 @@ def _pair_summary() -> str:
     )
 
 
-def _returns() -> str:
-    results = _Results("server_scale", top_cases=("tunnels", "peers"))
+def _idle_fleets() -> str:
+    results = _Results("server_scale", "sizing/idle/")
     rows = []
-    for fleet, title in (("tunnels", "30,000 tunnels"), ("peers", "100,000 without tunnels")):
-        for outage in ("all hosts start", "the server returns"):
-            median_of = partial(results.median, f"{fleet}/{outage}")
-            lost = "not measured"
-            if fleet == "tunnels":
-                lost = (
-                    f"{median_of('lost in a tunnel'):.0f} of {median_of('sent in a tunnel'):,.0f}"
-                )
-            metrics = ("half registered", "all registered", "lag of the agents' timers")
-            half, everybody, lag = (f"{median_of(metric):.0f} s" for metric in metrics)
-            rows.append((title, outage, half, everybody, lost, lag))
-    head = ("agents", "event", "half", "all", "lost in a direct tunnel", "lag")
-    return results.table(head, rows)
-
-
-def _power_cut() -> str:
-    results = _Results("server_scale", "power cut/")
-    titles = {"all hosts start": "new hosts", "the power returns": "the same, after a power cut"}
-    rows = []
-    for case, title in titles.items():
-        metrics = ("half registered", "99 % registered", "all registered")
-        times = (f"{results.median(case, metric):.0f} s" for metric in metrics)
-        messages = f"{results.median(case, 'messages'):.1f}"
-        rows.append((title, *times, messages))
-    return results.table(("25,000 start", "half", "99 %", "all", "messages of each"), rows)
+    for case in results.cases:
+        load = results.total(case, " load")
+        memory = results.total(case, " memory")
+        traffic = results.median(case, "outgoing traffic")
+        rows.append((case, f"{load:.0f} % of a core", f"{memory:,.0f} MB", f"{traffic:.2f} Mbit/s"))
+    return results.table(("fleet", "CPU", "memory", "outgoing traffic"), rows)
 
 
 def _overload() -> str:
@@ -760,17 +751,6 @@ def _overload() -> str:
         rates = (f"{results.median(step, metric):,.0f}" for metric in metrics)
         rows.append((step, *rates, f"{results.median(step, 'completed') / best:.2f}"))
     return results.table(("load", *metrics, "part of the best rate"), rows)
-
-
-def _moves_at_size() -> str:
-    results = _Results("server_scale", "tunnels/move/")
-    baseline = results.median(results.cases[0], "median latency")
-    rows = []
-    for case in results.cases:
-        latency = results.median(case, "median latency")
-        slowest = results.median(case, "99th percentile")
-        rows.append((case, f"{latency:.1f} ms", f"{latency / baseline:.2f}", f"{slowest:.0f} ms"))
-    return results.table(("a move among", "median", "ratio", "99 %"), rows)
 
 
 def _ports() -> str:
@@ -891,10 +871,8 @@ SECTIONS: dict[str, Callable[[], str]] = {
     "idle-tenants": _idle_tenants,
     "pair-size": _pair_size,
     "pair-summary": _pair_summary,
-    "returns": _returns,
-    "power-cut": _power_cut,
+    "idle-fleets": _idle_fleets,
     "overload": _overload,
-    "moves-at-size": _moves_at_size,
     "ports": _ports,
     "limits": _limits,
     "decisions": _decisions,
