@@ -63,7 +63,7 @@ ports = ["tcp/22"]
 
 [rules.branches]
 from = ["branch", "branch 10.20.60.0/24"]
-to = ["noc", "noc 10.20.50.0/24"]
+to = ["noc", "noc 10.20.50.1/32"]
 ports = ["icmp"]
 """
 
@@ -81,12 +81,15 @@ class Isp(Day):
         self.acknowledged: set[str] = set()  # the tenants that were added during playbooks
         self._numbers = itertools.count()
 
+    def extend_inventory(self, line: str) -> None:
+        """Append a line among the hosts of the group ``agents``, with which the inventory ends."""
+        with (self.checkout / "inventory.yml").open("a") as inventory:
+            inventory.write(f"        {line}\n")
+
     def add_host(self, name: str, **variables: object) -> None:
-        """Append a host to the group ``agents``, with which the inventory ends."""
         address = self.site.machines[name].address
         host = {"ansible_host": address, "agent_prefixes": [f"{ADDRESSES[name]}/32"], **variables}
-        with (self.checkout / "inventory.yml").open("a") as inventory:
-            inventory.write(f"        {name}: {json.dumps(host)}\n")
+        self.extend_inventory(f"{name}: {json.dumps(host)}")
 
     def wgmap(self, arguments: str) -> Any:
         """Run ``wgmap`` on the first server, and return its JSON."""
@@ -173,8 +176,6 @@ def add_devices(isp: Isp) -> None:
 
 def restrict_rights(isp: Isp) -> None:
     """Apply the policy and revoke a device, each after the connection that it ends has worked."""
-    isp.on("ms1", "wgmap peer set cpe1 --tenant acme --add-tag cpe --add-tag noc")
-    isp.on("ms1", "wgmap peer set cpe2 --tenant acme --add-tag cpe")
     wait_for(isp, "cpe2", connect(ADDRESSES["cpe1"]))
     wait_for(isp, OFFICE, ping(ADDRESSES["cpe2"]))
     isp.on("ms1", f"echo {shlex.quote(POLICY)} > policy.toml")
@@ -191,7 +192,9 @@ def fleet(packages: Path) -> Iterator[Isp]:
         isp.provide(release_0_3.packages(), OLD, suites.CHOSEN.name)
         isp.make_ansible()
         isp.edit_inventory()
-        isp.add_host("cpe2", agent_tenant="acme", agent_overlay=["10.20.0.0/16"])
+        isp.extend_inventory("  agent_tags: [cpe, noc]")  # of cpe1
+        acme = {"agent_tenant": "acme", "agent_overlay": ["10.20.0.0/16"]}
+        isp.add_host("cpe2", agent_tags=["cpe"], **acme)
         isp.type("rollout.deploy")
         add_signed_tenant(isp, patch)
         isp.run("ansible-playbook wgmap.rollout.deploy --limit s1,s2")
