@@ -260,7 +260,8 @@ def test_only_the_tunnel_to_the_agent_of_release_0_3_stays_classical(fleet: Isp)
     def kind(name: str, peer: str) -> str:
         fleet.on(name, ping(ADDRESSES[peer]))
         peers = fleet.agent(name)["peers"]
-        return next(each["kind"] for each in peers if f"{ADDRESSES[peer]}/32" in each["eids"])
+        prefix = f"{ADDRESSES[peer]}/32"
+        return str(next(each["kind"] for each in peers if prefix in each["eids"]))
 
     fleet.until(lambda: kind("cpe1", "cpe2") == "hybrid", "the routers have exchanged a key")
     assert kind("s1", STAYS) == "classical"
