@@ -88,6 +88,19 @@ def test_a_routed_network_from_the_inventory_opens_a_device_to_the_internet(flee
     fleet.until(lambda: fleet.on("ms1", f"{ping} -I {WEB}"), "the Internet reaches the device")
 
 
+def test_a_preshared_key_from_the_inventory_reaches_the_installed_gateway(fleet: Fleet) -> None:
+    key = fleet.on(SPARE, "wg genpsk")
+    file = fleet.site.directory / "access.psk"
+    file.write_text(f"{fleet.on(SPARE, 'wg show phone public-key')}\t{key}\n")
+    fleet.variables["agent_group_preshared_keys_file"] = str(file)
+    assert key not in fleet.play("agents").output
+    # The restart of the interface discards the session that the phone made without the key.
+    fleet.on(SPARE, f"echo PresharedKey = {key} >> /etc/wireguard/phone.conf")
+    fleet.on(SPARE, "systemctl restart wg-quick@phone")
+    assert key in fleet.on(SPARE, "wg show phone preshared-keys")
+    check_device(fleet)
+
+
 def test_the_floating_address_fails_over_when_the_holders_agent_stops(fleet: Fleet) -> None:
     [owner] = owners(fleet)
     fleet.on(owner, "systemctl stop wgmap-agent")
