@@ -148,10 +148,11 @@ class JobRunner:
     def _inspect(self, slot: int) -> bool:
         """Return whether a slot can be kept. One that cannot be inspected now is kept."""
         try:
-            if not self._slots.version(slot).tenant:
+            version = self._slots.version(slot)
+            if not version.tenant:
                 log.warning("the slot is damaged, and will be replaced", slot=slot)
                 return False
-            if self._slots.has_too_many_neighbours(slot):
+            if self._slots.has_too_many_neighbours(slot, has_handoff=bool(version.handoff)):
                 log.warning("too many neighbours; the namespace will be replaced", slot=slot)
                 return False
         except (WgmapError, OSError) as error:

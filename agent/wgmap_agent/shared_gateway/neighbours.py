@@ -83,12 +83,13 @@ def _count_entries(family: int) -> int:
     return int(_NDT_CONFIG.unpack_from(config)[0]) if config else 0
 
 
-def exceeds_share(handoff_index: int) -> bool:
+def exceeds_share(handoff_index: int | None) -> bool:
     """Return whether the calling thread's namespace has more than SHARE neighbour entries.
 
     Those of tunnels do not count: devices can cause them, and the kernel evicts them at any time.
     It never evicts an entry that is marked as learned externally. Those of the link with
-    ``handoff_index`` do not count either, and are deleted if they alone exceed SHARE.
+    ``handoff_index`` do not count either, and are deleted if they alone exceed SHARE. It is None if
+    the tenant has no hand-off.
     """
     request = netlink.request(_RTM_GETNEIGH, netlink.NLM_F_DUMP, bytes(_NDMSG.size))
     lasting = 0
@@ -100,7 +101,8 @@ def exceeds_share(handoff_index: int) -> bool:
                 of_handoff.append(entry)
             elif state != _NUD_NOARP or flags & _NTF_EXT_LEARNED:
                 lasting += 1
-        if len(of_handoff) > SHARE:
+        # The tenant can make a deletion fail, and that error must not hide an excess elsewhere.
+        if lasting <= SHARE < len(of_handoff):
             for entry in of_handoff:
                 with suppress_errno(errno.ENOENT):  # It has expired meanwhile.
                     kernel.ask(netlink.request(_RTM_DELNEIGH, netlink.NLM_F_ACK, entry))

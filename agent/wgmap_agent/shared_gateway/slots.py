@@ -187,10 +187,10 @@ class Slots:
         words = version if version.handoff else version[:-1]
         replace_file(self.directory(slot) / _VERSION, " ".join(words).encode(), is_durable=False)
 
-    def has_too_many_neighbours(self, slot: int) -> bool:
+    def has_too_many_neighbours(self, slot: int, *, has_handoff: bool) -> bool:
         """Return whether a slot's namespace exists, and exceeds its quota of neighbour entries."""
         with suppress(FileNotFoundError), _entered(self._netns(slot)):
-            return neighbours.exceeds_share(handoff_link.INDEX)
+            return neighbours.exceeds_share(handoff_link.INDEX if has_handoff else None)
         return False
 
     def disconnect(self, slot: int) -> None:

@@ -825,24 +825,35 @@ def test_a_namespace_with_too_many_neighbour_table_entries_is_detected(
     for tenant, namespace in site.inside.items():
         with namespace.entered():
             assert neighbours.count_all() > neighbours.SHARE
-            assert neighbours.exceeds_share(handoff_link.INDEX) == (tenant == ACME)
+            assert neighbours.exceeds_share(None) == (tenant == ACME)
 
 
 def test_too_many_neighbours_on_a_hand_off_are_deleted_and_do_not_count(site: Site) -> None:
     """Any host on that link can cause them."""
     namespace = site.inside[ACME]
     namespace.ip("link", "add", "handoff", "index", str(handoff_link.INDEX), "up", "type", "veth")
+    namespace.ip("link", "add", "own", "up", "type", "veth")
 
-    def add_and_count(numbers: range) -> int:
+    def add(link: str, numbers: range) -> None:
         lines = (
             f"neighbour add 172.20.{number >> 8}.{number & 255} lladdr {HARDWARE_ADDRESS}"
-            " dev handoff nud permanent"
+            f" dev {link} nud permanent"
             for number in numbers
         )
         namespace.ip("-batch", "-", text="\n".join(lines))
-        with namespace.entered():
-            assert not neighbours.exceeds_share(handoff_link.INDEX)
-        return len(namespace.ip("-4", "neighbour", "show", "dev", "handoff").splitlines())
 
-    assert add_and_count(range(1, 101)) == 100
-    assert add_and_count(range(101, 101 + neighbours.SHARE)) == 0
+    def inspect(index: int | None = handoff_link.INDEX) -> tuple[bool, int]:
+        """Return the verdict, and the number of entries that are left on the hand-off."""
+        with namespace.entered():
+            verdict = neighbours.exceeds_share(index)
+        return verdict, len(namespace.ip("-4", "neighbour", "show", "dev", "handoff").splitlines())
+
+    too_many = range(1, neighbours.SHARE + 2)
+    add("handoff", too_many[:100])
+    assert inspect() == (False, 100)
+    add("handoff", too_many[100:])
+    assert inspect(None) == (True, len(too_many)), "a tenant without a hand-off has made the link"
+    assert inspect() == (False, 0)
+    for link in "handoff", "own":
+        add(link, too_many)
+    assert inspect() == (True, len(too_many)), "no deletion, which could fail, delays the verdict"
