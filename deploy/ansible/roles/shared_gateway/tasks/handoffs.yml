@@ -19,6 +19,15 @@
   changed_when: shared_gateway_approved.rc == 0
   failed_when: false
 
+# The cluster's first route ends the way back to release 0.3, and the server warns of that.
+- name: Pass the servers' warnings on
+  vars:
+    shared_gateway_warnings: >-
+      {{ shared_gateway_approved.results | selectattr('rc', 'eq', 0) | map(attribute='stderr') | select | list }}
+  ansible.builtin.debug:
+    msg: "{{ shared_gateway_warnings }}"
+  when: shared_gateway_warnings != []
+
 - name: Name the hand-offs that do not work yet
   vars:
     shared_gateway_faults: >-
