@@ -103,7 +103,6 @@ class Job(NamedTuple):
     plan: Plan | None
     worker: Worker | None  # in which the slot is, or is being made
     is_active: bool = False  # whether the machine had the floating address
-    namesakes: frozenset[str] = frozenset()  # of a PLAN: the listed names that have a hand-off
 
 
 class Standing(NamedTuple):
@@ -194,7 +193,6 @@ class Core:
         self.occupied: set[int] = set()
         self._tenants_per_worker = tenants_per_worker
         self._handed_off = handed_off
-        self._namesakes: dict[int, str] = {}  # the listed ones among those names, by slot
         self._max_evicted = max(MIN_EVICTED, cores)
         self._queues = {
             Step.DISCONNECT: JobQueue(4),
@@ -247,7 +245,6 @@ class Core:
         """Take in the changed entries of the servers' list, by slot; at first, all entries."""
         is_first = not self._has_list
         self._has_list = True
-        namesakes = set(self._namesakes.values())
         if is_first:
             changes = {**dict.fromkeys(self._slots), **changes}
         for number, tenant in sorted(changes.items()):
@@ -258,12 +255,7 @@ class Core:
                 slot.served_as = tenant.name  # The former supervisor has started it.
             slot.tenant = tenant
             slot.needs_plan = True
-            self._namesakes.pop(number, None)
-            if tenant and tenant.name in self._handed_off:
-                self._namesakes[number] = tenant.name
             self._review(now, number)
-        if set(self._namesakes.values()) != namesakes:
-            self._plan_all(now)  # An entry may now refuse another tenant, or no longer.
 
     def _forget_tenant(self, slot: _Slot) -> None:
         slot.plan = None
@@ -274,9 +266,6 @@ class Core:
     def on_settings(self, now: float) -> None:
         """Record that the machine's part in all plans is known for the first time, or is new."""
         self._has_settings = True
-        self._plan_all(now)
-
-    def _plan_all(self, now: float) -> None:
         for slot in list(self._slots.values()):
             slot.needs_plan = True
             self._review(now, slot.number)
@@ -338,7 +327,6 @@ class Core:
         job = Job(step, slot.number, slot.tenant, slot.plan, worker, bool(self._has_address))
         if step is Step.PLAN:
             slot.needs_plan = False
-            job = job._replace(namesakes=frozenset(self._namesakes.values()))
         elif step is Step.INSPECT:
             slot.inspection = job
         else:

@@ -11,7 +11,7 @@ tenant's agent, the routes are an ordinary LAN of its group. This module does no
 
 import hashlib
 from collections import Counter
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from ipaddress import ip_network
 from typing import Any, Self
@@ -31,7 +31,7 @@ from wgmap.config import (
 from wgmap.errors import ConfigError
 from wgmap.identifiers import TenantId
 from wgmap.protocol.assignments import MAX_ROUTES
-from wgmap.protocol.shared_gateways import LINK_NETWORK
+from wgmap.protocol.shared_gateways import LINK_NETWORK, ListedTenant
 from wgmap_agent.config import MAX_ROUTED_NETWORKS, RouteField
 from wgmap_agent.core.prefixes import overlaps
 from wgmap_agent.shared_gateway.addresses import LINK_PREFIX
@@ -159,38 +159,35 @@ class Handoffs:
         """Return whether the file has any entry, valid or not."""
         return bool(self.valid or self.errors)
 
-    def __contains__(self, name: object) -> bool:
+    def __contains__(self, name: str) -> bool:
         """Return whether the file has an entry of that name, valid or not."""
         return name in self.valid or name in self.errors
 
-    def entry_for(
-        self, name: str, instance_id: TenantId, signer: bytes, namesakes: Container[str] = ()
-    ) -> str | None:
+    def entry_for(self, tenant: ListedTenant, instance_id: TenantId) -> str | None:
         """Return the name of the entry that has a tenant's name, or else its ID or its signer.
 
-        An entry in ``namesakes`` has a listed tenant of its own name. Another tenant's ID in it is
-        taken for a typing error, which must not stop that tenant.
+        The ID counts only if the tenant's group has approved routes, as that of every hand-off has.
+        Otherwise a mistyped ID would stop whichever tenant has that number.
         """
-        if name in self:
-            return name
-        entry = self._by_instance_id.get(instance_id)
-        return self._by_signer.get(signer) if entry is None or entry in namesakes else entry
+        if tenant.name in self:
+            return tenant.name
+        by_id = self._by_instance_id.get(instance_id) if tenant.has_routes else None
+        return self._by_signer.get(tenant.signer) if by_id is None else by_id
 
     def check(self, source: str) -> None:
         """Raise ConfigError for the first invalid entry. ``source`` names the file."""
         for name, reason in self.errors.items():
             raise ConfigError(f"{source}: handoff.{name}: {reason}")
 
-    def of(
-        self, name: str, instance_id: TenantId, signer: bytes, namesakes: Container[str] = ()
-    ) -> Handoff | None:
+    def of(self, tenant: ListedTenant, instance_id: TenantId) -> Handoff | None:
         """Return a tenant's hand-off, if it has an entry. Raises ConfigError if it may not use it.
 
-        All arguments are the servers' word, but only the holder of ``signer`` can use a tenant that
-        is listed with it: see ``derive_certified_keys``.
+        Both arguments are the servers' word, but only the holder of a signing key can use a tenant
+        that is listed with it: see ``derive_certified_keys``.
         """
+        name, signer = tenant.name, tenant.signer
         handoff = self.valid.get(name)
-        entry = self.entry_for(name, instance_id, signer, namesakes)
+        entry = self.entry_for(tenant, instance_id)
         if entry not in {None, name}:
             reason = f"handoff.{entry} has its instance_id or signer; rename or remove that entry"
         elif handoff is None:

@@ -1,7 +1,7 @@
 """Carries out the jobs that ``core`` gives, on the slots and through the workers."""
 
 import asyncio
-from collections.abc import Callable, Container
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from ipaddress import IPv4Address
@@ -32,11 +32,8 @@ class Planner(NamedTuple):
     resolvers: tuple[IPv4Address, ...]
     handoffs: Handoffs
 
-    def plan(self, tenant: ListedTenant, namesakes: Container[str] = ()) -> Plan:
-        """Return a tenant's files and their version, or why its entry in the list is unusable.
-
-        ``namesakes`` are the names of the listed tenants for which the file has a hand-off.
-        """
+    def plan(self, tenant: ListedTenant) -> Plan:
+        """Return a tenant's files and their version, or why its entry in the list is unusable."""
         seat = self.config.seat
         machine = files.MachineSettings(
             self.resolvers, self.config.enforced_max_age_hours, self.config.post_quantum
@@ -48,9 +45,9 @@ class Planner(NamedTuple):
         try:
             if self.handoffs:
                 _, identity = files.find_member(tenant, seat)
-                claims = tenant.name, identity.agent.instance_id, tenant.signer, namesakes
-                link = "" if self.handoffs.entry_for(*claims) is None else REFUSED
-                handoff = self.handoffs.of(*claims)
+                instance_id = identity.agent.instance_id
+                link = "" if self.handoffs.entry_for(tenant, instance_id) is None else REFUSED
+                handoff = self.handoffs.of(tenant, instance_id)
             link = handoff.digest if handoff else ""
             content = files.make_files(tenant, seat, self.key, machine, handoff)
             digests = files.digest(content), files.certified_digest(content)
@@ -88,7 +85,7 @@ class JobRunner:
         """Do a job. An error is a problem of its tenant alone."""
         if job.step is Step.PLAN:
             assert self.planner is not None
-            plan = await self._in_thread(self.planner.plan, job.tenant, job.namesakes)
+            plan = await self._in_thread(self.planner.plan, job.tenant)
             self._core.on_plan(now(), job, plan)
         elif job.step is Step.INSPECT:
             is_sound = await self._in_thread(self._inspect, job.slot)

@@ -121,7 +121,7 @@ class Supervisor:
         self._slots = Slots(config)
         self._handoffs = Handoffs(config.handoff)
         cores = len(os.sched_getaffinity(0))
-        self._core = Core(config.tenants_per_worker, cores=cores, handed_off=self._handoffs)
+        self._core = Core(config.tenants_per_worker, cores=cores, handed_off=self._handoffs.valid)
         self._workers = Workers(config.directory, make_launcher(config), self._on_health)
         self._jobs = JobRunner(self._core, self._slots, self._workers, self._wake)
         self._usage = GatewayUsage()

@@ -218,4 +218,5 @@ def _entry(state: State, tenant: Tenant, placement: Placement) -> ListedTenant:
         ),
         signer=placement.signer,
         signer_salt=placement.signer_salt,
+        has_routes=bool(group.spec.group_routes),
     )

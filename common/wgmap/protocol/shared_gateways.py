@@ -141,6 +141,7 @@ class ListedTenant(Struct, frozen=True, omit_defaults=True):
     members: tuple[ListedMember, ...]  # in the order of ``SEATS``
     signer: bytes = b""  # the public key of a signed tenant
     signer_salt: bytes = b""  # a public key, for ``derive_certified_keys``
+    has_routes: bool = False  # its group, as a hand-off needs; release 0.3 lacks and ignores it
 
 
 class TenantList(Struct, frozen=True, omit_defaults=True):

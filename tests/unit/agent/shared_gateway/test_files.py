@@ -257,33 +257,36 @@ def test_a_wrong_hand_off_refuses_its_tenant_and_no_other(
 def test_a_renamed_tenant_is_refused_and_does_not_get_the_machines_nat(
     change: dict[str, object],
 ) -> None:
-    plan = plan_with({"acme": ENTRY | change}, replace(listed(), name="renamed"))
+    plan = plan_with({"acme": ENTRY | change}, replace(listed(), name="renamed", has_routes=True))
     assert "handoff.acme has its instance_id or signer" in plan.refusal
     assert (plan.files, plan.version.handoff) == ({}, REFUSED)
 
 
 def test_a_mistyped_instance_id_stops_only_the_tenant_that_the_entry_names() -> None:
-    planner = jobs.Planner(MACHINE, KEY, (), Handoffs({"acme": ENTRY | {"instance_id": 8}}))
+    entries = {"acme": ENTRY | {"instance_id": 8}}
     bank = replace(listed(IDENTITY.replace("instance_id = 7", "instance_id = 8")), name="bank")
-    assert planner.plan(bank, {"acme"}) == plan_with({}, bank)
-    assert "instance_id: the tenant of this name has 7" in planner.plan(listed(), {"acme"}).refusal
+    assert plan_with(entries, bank) == plan_with({}, bank)
+    assert "instance_id: the tenant of this name has 7" in plan_with(entries, listed()).refusal
+
+
+def signed_by(key: PrivateKey, name: str = "acme") -> ListedTenant:
+    return replace(listed(), name=name, signer=bytes(key.public))
 
 
 def test_a_signed_tenant_is_refused_also_with_a_new_name_and_a_new_instance_id() -> None:
     handoffs = Handoffs({"acme": ENTRY | {"signer": str(KEY.public)}})
-    assert handoffs.of("renamed", TenantId(9), bytes(THROWAWAY.public)) is None
+    assert handoffs.of(signed_by(THROWAWAY, "renamed"), TenantId(9)) is None
     with pytest.raises(ConfigError, match=r"handoff\.acme has its instance_id or signer"):
-        handoffs.of("renamed", TenantId(9), bytes(KEY.public))
+        handoffs.of(signed_by(KEY, "renamed"), TenantId(9))
 
 
 def test_a_signed_tenant_gets_a_hand_off_only_with_the_signer_in_the_file() -> None:
-    signer = bytes(KEY.public)
     with pytest.raises(ConfigError, match="signer: is required"):
-        Handoffs({"acme": ENTRY}).of("acme", TenantId(7), signer)
+        Handoffs({"acme": ENTRY}).of(signed_by(KEY), TenantId(7))
     handoffs = Handoffs({"acme": ENTRY | {"signer": str(KEY.public)}})
-    assert handoffs.of("acme", TenantId(7), signer) is not None
+    assert handoffs.of(signed_by(KEY), TenantId(7)) is not None
     with pytest.raises(ConfigError, match="another key"):
-        handoffs.of("acme", TenantId(7), bytes(THROWAWAY.public))
+        handoffs.of(signed_by(THROWAWAY), TenantId(7))
 
 
 def test_an_interface_that_two_entries_name_goes_to_neither() -> None:

@@ -1,7 +1,7 @@
 """The supervisor's decisions about hand-offs, in simulated time."""
 
 from support.sim.gateway_machine import REFUSED, GatewayMachine, installed, tenant
-from wgmap_agent.shared_gateway.core import MAX_ANNOUNCE_S, MAX_RETRY_S, Job, Step
+from wgmap_agent.shared_gateway.core import MAX_ANNOUNCE_S, MAX_RETRY_S, Step
 from wgmap_agent.shared_gateway.placement import Worker
 
 ACME = tenant(1, "acme")
@@ -88,20 +88,3 @@ def test_missing_interfaces_do_not_hold_up_the_upgrade_of_other_tenants() -> Non
     machine.give_list(map(tenant, range(12)))
     machine.run(30)
     assert sorted(machine.problems()) == list(range(8))
-
-
-def test_all_tenants_are_planned_again_when_the_tenant_of_an_entry_comes_or_goes() -> None:
-    machine = GatewayMachine(handoffs={"acme": "a"})
-    plans: list[tuple[int, frozenset[str]]] = []
-
-    def note(job: Job) -> bool:
-        if job.step is Step.PLAN:
-            plans.append((job.slot, job.namesakes))
-        return False
-
-    machine.is_held = note
-    machine.give_list([tenant(0, "bank")])
-    machine.give_list([tenant(1, "acme")])
-    machine.give_list([tenant(2, "other")])
-    machine.give_list(vacated=[1])
-    assert [names for slot, names in plans if slot == 0] == [set(), {"acme"}, set()]

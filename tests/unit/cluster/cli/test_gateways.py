@@ -900,6 +900,15 @@ async def test_a_route_wider_than_the_pool_is_no_pool_and_stays_when_the_pool_gr
     assert version_of(isp.state.cluster) == 2
 
 
+async def test_the_list_tells_the_machines_whether_a_tenant_has_approved_routes(isp: Isp) -> None:
+    await isp.run(ADD_HOSTED)
+    await isp.run("gateway place edge --tenant acme")
+    assert not (await isp.listed())["acme"].has_routes
+    for option, has_routes in ((f"--route {HOSTED}", True), ("--no-routes", False)):
+        await isp.run(f"{SET_EDGE} {option}")
+        assert (await isp.listed())["acme"].has_routes is has_routes
+
+
 async def test_a_tenant_cannot_set_or_remove_the_routes_of_its_hand_off(isp: Isp) -> None:
     await isp.run(ADD_HOSTED)
     await isp.run("gateway place edge --tenant acme")
