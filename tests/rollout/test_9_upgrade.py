@@ -78,7 +78,7 @@ class Isp(Day):
         super().__init__(site, packages, release_0_3.read(GUIDE), more)
         self.agents = list(ADDRESSES)
         self.usage = ExitUsage(self, "bolt", PHONE, GATEWAYS)
-        self.acknowledged: set[str] = set()  # the tenants that were added during playbooks
+        self.acknowledged: set[str] = set()  # the tokens that were created during playbooks
         self._numbers = itertools.count()
 
     def extend_inventory(self, line: str) -> None:
@@ -94,6 +94,9 @@ class Isp(Day):
     def wgmap(self, arguments: str) -> Any:
         """Run ``wgmap`` on the first server, and return its JSON."""
         return json.loads(self.on("ms1", f"wgmap --json {arguments}"))
+
+    def tokens(self) -> set[str]:
+        return {token["name"] for token in self.wgmap("token list")}
 
     def identities(self) -> dict[tuple[str, str], list[object]]:
         """Return each peer's key, addresses and rights, by its tenant and name."""
@@ -123,15 +126,18 @@ class Isp(Day):
         self.on(STOLEN, f"! {ping(ADDRESSES['cpe1'])}")
 
     @contextmanager
-    def adding_tenants(self) -> Iterator[None]:
-        """Add tenants at each server in turn during the block, and note the acknowledged ones."""
+    def creating_tokens(self) -> Iterator[None]:
+        """Create tokens at each server in turn during the block, and note the acknowledged ones.
+
+        Tenants would not do: beyond 256 of them, usage is reported only every 15 minutes.
+        """
         has_ended = threading.Event()
 
         def add() -> None:
             for server in itertools.cycle(SERVERS):
                 name = f"added{next(self._numbers)}"
                 with suppress(SiteError):  # That server is restarting.
-                    self.on(server, f"wgmap tenant add {name}")
+                    self.on(server, f"wgmap token create {name} --role read")
                     self.acknowledged.add(name)
                 if has_ended.wait(CHANGE_PAUSE_S):
                     return
@@ -237,7 +243,7 @@ def test_a_change_of_release_loses_no_change_right_usage_or_packet(
     with (
         fleet.watch("cpe1", "cpe2", asker="cpe1") as unsigned,
         fleet.watch("s1", STAYS, asker="s1") as signed,
-        fleet.adding_tenants(),
+        fleet.creating_tokens(),
     ):
         fleet.run(f"ansible-playbook wgmap.rollout.{arguments}")
         fleet.wait_until_working()
@@ -248,7 +254,7 @@ def test_a_change_of_release_loses_no_change_right_usage_or_packet(
     assert set(releases.values()) == {release}
     assert fleet.identities() == identities
     assert len(fleet.acknowledged) > changes
-    assert fleet.acknowledged <= {tenant["name"] for tenant in fleet.wgmap("tenant list")}
+    assert fleet.acknowledged <= fleet.tokens()
     fleet.check_rights()
     fleet.usage.check()
     for watched in unsigned, signed:
@@ -264,7 +270,8 @@ def test_only_the_tunnel_to_the_agent_of_release_0_3_stays_classical(fleet: Isp)
         return str(next(each["kind"] for each in peers if prefix in each["eids"]))
 
     fleet.until(lambda: kind("cpe1", "cpe2") == "hybrid", "the routers have exchanged a key")
-    assert kind("s1", STAYS) == "classical"
+    # The ping can return before its tunnel has a session, and so a kind.
+    fleet.until(lambda: kind("s1", STAYS) == "classical", f"s1 has a session with {STAYS}")
 
 
 def test_the_mixed_fleet_is_deployed_and_can_still_return(fleet: Isp) -> None:
@@ -282,5 +289,5 @@ def test_new_servers_restore_the_backup_of_release_0_3(fleet: Isp) -> None:
     fleet.check_rights()
     assert set(fleet.running().values()) == {__version__}
     assert fleet.identities() == identities
-    tenants = {tenant["name"] for tenant in fleet.wgmap("tenant list")}
-    assert tenants.isdisjoint(fleet.acknowledged), "the backup is older than the upgrade"
+    assert "ansible" in fleet.tokens()
+    assert fleet.tokens().isdisjoint(fleet.acknowledged), "the backup is older than the upgrade"
