@@ -263,7 +263,7 @@ def test_a_renamed_tenant_is_refused_and_does_not_get_the_machines_nat(
 
 
 def test_a_mistyped_instance_id_stops_only_the_tenant_that_the_entry_names() -> None:
-    entries = {"acme": ENTRY | {"instance_id": 8}}
+    entries: dict[str, object] = {"acme": ENTRY | {"instance_id": 8}}
     bank = replace(listed(IDENTITY.replace("instance_id = 7", "instance_id = 8")), name="bank")
     assert plan_with(entries, bank) == plan_with({}, bank)
     assert "instance_id: the tenant of this name has 7" in plan_with(entries, listed()).refusal
