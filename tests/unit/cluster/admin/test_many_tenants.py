@@ -263,6 +263,8 @@ async def test_a_page_follows_the_last_although_its_tenant_has_lost_its_name(
     if is_name_reused:
         await large.apply(set_tenant(LARGE + 1, name=name))
     second = await asyncio.to_thread(client.get, path, {"limit": 4, "after": first.after})
+    for row in (*second, *expected):
+        row.pop("last_seen", None)  # For an online peer, that is the time of the request.
     assert second == expected[4:]
 
 
