@@ -185,7 +185,8 @@ class Handoffs:
         Both arguments are the servers' word, but only the holder of a signing key can use a tenant
         that is listed with it: see ``derive_certified_keys``.
         """
-        name, signer = tenant.name, tenant.signer
+        name = tenant.name
+        signer = tenant.signer
         handoff = self.valid.get(name)
         entry = self.entry_for(tenant, instance_id)
         if entry not in {None, name}:
