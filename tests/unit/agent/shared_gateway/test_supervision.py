@@ -17,7 +17,7 @@ from support.waiting import eventually
 from wgmap.errors import WgmapError
 from wgmap.protocol.shared_gateways import SLOTS, TenantList
 from wgmap_agent.shared_gateway import jobs, supervisor, table_runner
-from wgmap_agent.shared_gateway.core import Job, Step
+from wgmap_agent.shared_gateway.core import Job, Step, Version
 from wgmap_agent.shared_gateway.list_copy import ListCopy
 
 SERVED = 2  # tenants that the former supervisor has left
@@ -146,3 +146,16 @@ async def test_waiting_removals_share_a_batch_and_one_failure_spares_the_others(
     assert batches == [{0}, {1, 2, 3}, {1}, {2}, {3}, {4}, {5, 6, 7}]
     assert [each.args[1].slot for each in core.on_failure.call_args_list] == [2]
     assert core.on_done.call_count == 7
+
+
+@pytest.mark.parametrize(("handoff", "is_kept"), [("digest", True), ("", False)])
+async def test_only_a_slot_with_a_hand_off_is_kept_for_the_neighbours_of_one(
+    handoff: str, is_kept: bool
+) -> None:
+    slots = Mock(
+        version=lambda _: Version("id", "digest", handoff=handoff),
+        has_too_many_neighbours=lambda _, has_handoff: not has_handoff,
+    )
+    core = Mock(max_threads=1)
+    await jobs.JobRunner(core, slots, Mock(), Mock()).run(Job(Step.INSPECT, 0, None, None, None))
+    assert core.on_inspection.call_args.kwargs == {"is_sound": is_kept}
