@@ -358,10 +358,17 @@ def test_a_hand_off_reaches_its_own_vlan_and_root_in_its_namespace_no_other(pair
     router.run("ip route add 10.77.0.0/16 via 10.77.64.2")
     pair.first.run("ip link add link trunk name trunk.100 up type vlan id 100")
     pair.first.run("ip link add link trunk name control up type vlan id 101")
+    # The ID depends on the earlier tests, because a restore skips numbers.
+    instance_id = json.loads(pair.site.wgmap(f"--json tenant show {tenant.name}"))["instance_id"]
 
     def hand_off(interface: str) -> None:
-        link = {"addresses": ["10.77.64.2/24"], "next_hops": ["10.77.64.1"]}
-        entry = link | {"instance_id": 1, "interface": interface, "routes": ["10.77.64.0/20"]}
+        entry = {
+            "instance_id": instance_id,
+            "interface": interface,
+            "addresses": ["10.77.64.2/24"],
+            "next_hops": ["10.77.64.1"],
+            "routes": ["10.77.64.0/20"],
+        }
         settings = tomllib.loads(paths.TENANTS_CONFIG.read_text())
         paths.TENANTS_CONFIG.write_text(to_toml(settings | {"handoff": {tenant.name: entry}}))
         pair.first.run("systemctl restart wgmap-tenants")
