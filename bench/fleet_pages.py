@@ -17,6 +17,7 @@ from bench.samples import Sample, Target
 from wgmap.clock import now
 from wgmap.errors import WgmapError
 from wgmap.identifiers import PackedPrefix, PeerNumber, TenantId
+from wgmap.net import unix_streams
 from wgmap_cluster.admin.api.root import AdminApi
 from wgmap_cluster.admin.http.server import AdminServer
 from wgmap_cluster.admin.replica import ReplicaClient
@@ -122,7 +123,7 @@ def _rows(size: int) -> Iterator[Row]:
 
 async def time_request(socket: Path, target: str) -> tuple[float, bytes]:
     """Return the seconds from a request to the end of its answer, and that answer."""
-    reader, writer = await asyncio.open_unix_connection(socket)
+    reader, writer = await unix_streams.connect(socket)
     started_at = now()
     writer.write(f"GET {target} HTTP/1.0\r\n\r\n".encode())
     answer = await reader.read()

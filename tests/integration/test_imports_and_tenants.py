@@ -15,6 +15,7 @@ from support.lanes import drill
 from support.processes.replica import ReplicaProcess
 from support.waiting import TIMEOUT_S
 from wgmap.errors import ExitCode
+from wgmap.net import unix_streams
 from wgmap.wg.keys import PrivateKey
 from wgmap_cluster.runtime.state_dir import make_keys
 
@@ -182,7 +183,7 @@ async def test_a_client_that_stops_reading_does_not_block_the_server(tmp_path: P
         await good(replica, "peer", "import", inventory(tmp_path / "peers.jsonl", 3000))
         writers = []
         for path in ("/v1/backup", "/v1/backup", "/v1/events?follow=1"):
-            _, writer = await asyncio.open_unix_connection(replica.admin)
+            _, writer = await unix_streams.connect(replica.admin)
             writer.write(f"GET {path} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
             await writer.drain()
             writers.append(writer)

@@ -19,6 +19,7 @@ from wgmap.clock import now
 from wgmap.daemon.log import Logger
 from wgmap.errors import WgmapError
 from wgmap.files import replace_file
+from wgmap.net import unix_streams
 from wgmap.protocol.shared_gateways import MAX_PROBLEM
 from wgmap_agent.core.problems import Note
 from wgmap_agent.shared_gateway import messages, notes
@@ -241,7 +242,7 @@ class _Client:
             try:
                 # Root has made this socket, in a directory that the worker cannot write.
                 path = self._directory / messages.SOCKET
-                return await asyncio.open_unix_connection(path, limit=limit)
+                return await unix_streams.connect(path, limit=limit)
             except OSError:
                 if not self._orders.tenants and self._stopping:
                     await self._stop("it has no tenants")

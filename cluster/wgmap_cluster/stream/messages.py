@@ -20,7 +20,7 @@ from typing_extensions import TypedDict
 
 from wgmap.daemon.metrics.histogram import Buckets
 from wgmap.identifiers import PeerNumber, TenantId
-from wgmap.net import unix
+from wgmap.net import unix_streams
 from wgmap_cluster.log.interface import LogStatus, Proposal
 from wgmap_cluster.log.voters import Member
 from wgmap_cluster.state.commands import (
@@ -372,8 +372,7 @@ async def connect(path: Path) -> StreamLink[ToReplica, ToFollower]:
     pause = MIN_RECONNECT_S
     while True:
         try:
-            with unix.short_path(path) as name:
-                reader, writer = await asyncio.open_unix_connection(name, limit=MAX_BUFFERED_BYTES)
+            reader, writer = await unix_streams.connect(path, limit=MAX_BUFFERED_BYTES)
             return StreamLink(reader, writer, TO_FOLLOWER)
         except OSError:  # A missing socket, a refusal and a full backlog are all temporary.
             await asyncio.sleep(pause)

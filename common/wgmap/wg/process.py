@@ -72,7 +72,7 @@ class UserspaceBackend:
         Raises WireGuardError, with EEXIST if the interface does not belong to wireguard-go.
         """
         _check_name(interface)
-        connection = await _connect(interface)  # No request is sent, because the process may hang.
+        connection = _connect(interface)  # No request is sent, because the process may hang.
         if connection is not None:
             await _terminate(interface, connection)  # The interface disappears with its process.
         _remove_socket(interface)
@@ -173,10 +173,10 @@ def _is_read_only(directory: Path) -> bool:
 # Adopting
 
 
-async def _connect(interface: str) -> Connection | None:
+def _connect(interface: str) -> Connection | None:
     """Connect to the interface's socket; return None if no process listens there."""
     try:
-        return await Connection.open(interface)
+        return Connection.open(interface)
     except (FileNotFoundError, ConnectionRefusedError):
         return None
     except OSError as error:
@@ -186,7 +186,7 @@ async def _connect(interface: str) -> Connection | None:
 
 async def _adopt(interface: str) -> Connection | None:
     """Connect to a running wireguard-go and check that it answers; None if absent or exiting."""
-    connection = await _connect(interface)
+    connection = _connect(interface)
     if connection is None:
         return None
     try:

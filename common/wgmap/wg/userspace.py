@@ -51,11 +51,10 @@ class Connection:
         self.pid = pid
 
     @classmethod
-    async def open(cls, interface: str) -> "Connection":
+    def open(cls, interface: str) -> "Connection":
         """Connect to the process of an interface. Raises OSError."""
-        sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+        sock = unix.connect(socket_path(interface), 0)
         try:
-            await asyncio.get_running_loop().sock_connect(sock, str(socket_path(interface)))
             # These are the credentials of the process that called listen(), so we need neither a
             # pid file nor a process name.
             pid = unix.peer_credentials(sock).pid
@@ -243,16 +242,16 @@ class UserspaceInterface:
             reply = await self._connection.wait_for_late_reply(take=was_sent)
             return await self._connection.ask(request) if reply is None else reply
         except CONNECTION_LOST:
-            await self._reconnect()
+            self._reconnect()
         try:
             return await self._connection.ask(request)
         except asyncio.IncompleteReadError as error:
             reason = "wireguard-go closed the connection"
             raise WireGuardError(self._name, errno.ECONNRESET, reason) from error
 
-    async def _reconnect(self) -> None:
+    def _reconnect(self) -> None:
         try:
-            self._connection = await Connection.open(self._name)
+            self._connection = Connection.open(self._name)
         except OSError as error:
             raise WireGuardError(self._name, errno.ENODEV, "its process is gone") from error
         if self._connection.pid != self._pid:

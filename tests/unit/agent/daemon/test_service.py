@@ -127,7 +127,7 @@ async def test_slow_or_malformed_clients_do_not_block_the_control_socket(
         sock = socket.socket(socket.AF_UNIX)
         sock.connect(str(path))
         sock.sendall(line)
-        clients.append(await asyncio.open_unix_connection(sock=sock))
+        clients.append(await asyncio.open_connection(sock=sock))
     reading = asyncio.gather(*(reader.read() for reader, _ in clients))
     ends = await asyncio.wait_for(reading, TIMEOUT_S)
     assert all(end == b"" or b'"error"' in end for end in ends)

@@ -16,6 +16,7 @@ from support.builders.admin_cluster import Cluster, serving
 from support.builders.state_machine import revision
 from support.waiting import TIMEOUT_S, eventually
 from wgmap.identifiers import PeerNumber
+from wgmap.net import unix_streams
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin.api.events import MAX_RECENT
 from wgmap_cluster.admin.api.revocations import MAX_REVOCATIONS
@@ -303,7 +304,7 @@ async def test_a_client_that_reads_nothing_is_disconnected_after_the_write_timeo
         peers = (replace(entry, control_key=sha256(entry.name.encode()).digest()) for entry in new)
         await cluster.apply(Enrol(tuple(peers), state_machine.ORIGIN))
     tasks = len(asyncio.all_tasks())
-    reader, writer = await asyncio.open_unix_connection(cluster.socket, limit=1000)
+    reader, writer = await unix_streams.connect(cluster.socket, limit=1000)
     writer.write(b"GET /v1/peers HTTP/1.1\r\nHost: localhost\r\n\r\n")
     await eventually(lambda: len(asyncio.all_tasks()) > tasks)
     await eventually(lambda: len(asyncio.all_tasks()) == tasks)

@@ -1,6 +1,5 @@
 """The admin API over a real unix socket."""
 
-import asyncio
 import json
 import os
 import socket
@@ -16,6 +15,7 @@ from msgspec.structs import replace
 from support.builders import state_machine
 from support.builders.admin_cluster import Cluster, found, serving
 from wgmap.errors import ConfigError, ConflictError
+from wgmap.net import unix_streams
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin.api.route import MAX_BODY_BYTES
 from wgmap_cluster.admin.http.routing import ROWS_PER_CHUNK
@@ -239,7 +239,7 @@ async def test_stale_socket_is_replaced_and_removed_at_the_end(tmp_path: Path) -
     with socket.socket(socket.AF_UNIX) as dead:
         dead.bind(str(path))  # never listens, and leaves its file behind
     async with serving(path):
-        _, writer = await asyncio.open_unix_connection(path)
+        _, writer = await unix_streams.connect(path)
         writer.close()
         await writer.wait_closed()
     assert not path.exists()
@@ -286,7 +286,7 @@ async def test_the_server_survives_clients_that_disconnect_mid_request(
         b"POST /v1/peers HTTP/1.1\r\nContent-Length: 99\r\n\r\n{",
         b"\0\xff\r\n\r\n",
     ):
-        _, writer = await asyncio.open_unix_connection(cluster.socket)
+        _, writer = await unix_streams.connect(cluster.socket)
         writer.write(request)
         writer.close()
         await writer.wait_closed()

@@ -21,6 +21,7 @@ from support.processes.terminal import terminal
 from wgmap.cli.api_client import Client
 from wgmap.errors import ConfigError, UnavailableError
 from wgmap.identifiers import DEFAULT_TENANT, PeerNumber
+from wgmap.net import unix_streams
 from wgmap.protocol.devices import DEVICE_PORT
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_cluster.admin import device_config, metrics
@@ -441,7 +442,7 @@ async def test_the_private_key_never_reaches_the_server(
         writer.close()
 
     async def tap(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        from_server, to_server = await asyncio.open_unix_connection(cluster.socket)
+        from_server, to_server = await unix_streams.connect(cluster.socket)
         await asyncio.gather(copy(reader, to_server), copy(from_server, writer))
 
     async with await asyncio.start_unix_server(tap, tmp_path / "tap"):

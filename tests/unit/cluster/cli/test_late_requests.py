@@ -18,6 +18,7 @@ from support.builders.tls_api import Opened, opening
 from support.ports import free_port
 from support.waiting import eventually
 from wgmap.identifiers import PeerNumber
+from wgmap.net import unix_streams
 from wgmap_cluster.admin.http import routing
 from wgmap_cluster.cli.trust.registrar import MAX_PATCH_ATTEMPTS
 
@@ -199,7 +200,7 @@ async def test_a_change_is_dropped_if_its_connection_closes_during_the_read_barr
         return await pass_barrier(*arguments)
 
     monkeypatch.setattr(routing, "_pass_barrier", paused)
-    reader, writer = await asyncio.open_unix_connection(cluster.socket)
+    reader, writer = await unix_streams.connect(cluster.socket)
     writer.write(b"POST /v1/peers/a1/resume HTTP/1.1\r\nHost: localhost\r\n\r\n")
     await eventually(lambda: handlers)
     if is_closed:

@@ -26,6 +26,7 @@ from support.fakes.log import MemoryLog
 from support.fakes.responder import Client
 from support.waiting import TIMEOUT_S, eventually
 from wgmap.identifiers import DEFAULT_TENANT, NO_PEER, PeerNumber, TenantId
+from wgmap.net import unix_streams
 from wgmap_cluster.log.interface import LogStatus
 from wgmap_cluster.log.voters import Member
 from wgmap_cluster.replica import publisher
@@ -407,7 +408,7 @@ async def test_a_responder_gets_leases_and_a_barrier_result_follows_the_earlier_
 
 
 async def test_a_responder_that_sends_a_malformed_message_is_disconnected(bench: Bench) -> None:
-    reader, writer = await asyncio.open_unix_connection(bench.path)
+    reader, writer = await unix_streams.connect(bench.path)
     writer.write(b"\0\0\0\3abc")
     assert await reader.read() == b""
     assert bench.counted()["feed.errors"] == 1

@@ -1,6 +1,7 @@
 """Both ends of the link between the replica and a responder, over real Unix sockets."""
 
 import asyncio
+import socket
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -9,6 +10,7 @@ import pytest_asyncio
 
 from bench.support.fake_replica import Responder, listening
 from wgmap.identifiers import PackedPrefix, TenantId
+from wgmap.net import unix, unix_streams
 from wgmap_cluster.state.rows import Tenant
 from wgmap_cluster.stream.messages import (
     MAX_BATCH_BYTES,
@@ -94,7 +96,7 @@ async def test_closing_one_end_raises_eof_or_a_connection_error_at_the_other_end
 )
 async def test_malformed_data_on_the_link_raises_a_value_error(tmp_path: Path, data: bytes) -> None:
     async with listening(tmp_path) as came:
-        _, writer = await asyncio.open_unix_connection(tmp_path / SOCKET_NAME)
+        _, writer = await unix_streams.connect(tmp_path / SOCKET_NAME)
         writer.write(data)
         replica = await came.get()
         with pytest.raises(ValueError, match=r"bytes of messages|MessagePack|Expected"):
@@ -118,3 +120,20 @@ async def test_connect_retries_until_the_replica_listens_even_at_a_long_socket_p
         assert await replica.receive() == (Attach(1, b""),)
         await responder.close()
         await replica.close()
+
+
+async def test_connect_retries_while_the_replicas_backlog_is_full(tmp_path: Path) -> None:
+    path = tmp_path / SOCKET_NAME
+    with unix.listen(path) as listener:
+        listener.listen(0)
+        with unix.connect(path, None):  # Linux queues one more than the backlog.
+            connecting = asyncio.create_task(connect(path))
+            done, _ = await asyncio.wait({connecting}, timeout=0.05)
+            assert not done
+            listener.accept()[0].close()
+        responder = await connecting
+        responder.send(Attach(1, b""))
+        await responder.drain()
+        with listener.accept()[0] as replica:
+            assert replica.recv(1, socket.MSG_DONTWAIT)
+        await responder.close()

@@ -18,6 +18,7 @@ from wgmap.daemon.metrics.families import MetricSpec, from_counters, gauge, hist
 from wgmap.daemon.metrics.histogram import FINE_S, Histogram, increase, quantile
 from wgmap.daemon.metrics.listener import MAX_CLIENTS, MAX_HEAD, Health, MetricsServer
 from wgmap.errors import ConfigError, ConflictError
+from wgmap.net import unix_streams
 
 COUNTERS = {"peer.failover": 3, "now.tunnel_setups": 2, "run.inject.EINVAL": 1, "new.one": 4}
 CATALOGUE = (
@@ -109,7 +110,7 @@ def page() -> Iterable[Metric]:
 
 
 async def ask(path: Path, request: bytes) -> bytes:
-    reader, writer = await asyncio.open_unix_connection(str(path))
+    reader, writer = await unix_streams.connect(path)
     try:
         writer.write(request)
         async with asyncio.timeout(TIMEOUT_S):
@@ -143,7 +144,7 @@ async def test_idle_connections_do_not_block_a_scrape(tmp_path: Path) -> None:
     path = tmp_path / "m.sock"
     server = MetricsServer(path, page, lambda: WELL)
     await server.start()
-    idle = [await asyncio.open_unix_connection(path) for _ in range(MAX_CLIENTS)]
+    idle = [await unix_streams.connect(path) for _ in range(MAX_CLIENTS)]
     try:
         assert (await ask(path, b"GET /metrics HTTP/1.0\r\n\r\n")).startswith(b"HTTP/1.1 200")
     finally:

@@ -37,7 +37,7 @@ async def test_an_interface_stays_usable_after_a_configuration_request_times_out
     monkeypatch.setattr(userspace, "REQUEST_TIMEOUT_S", 0.05)
     path = userspace.socket_path("wg0")
     async with await asyncio.get_running_loop().create_unix_server(Process, path):
-        device = UserspaceInterface("wg0", await Connection.open("wg0"))
+        device = UserspaceInterface("wg0", Connection.open("wg0"))
         late = device.begin(CHANGE)
         assert late is not None
         with pytest.raises(WireGuardError) as caught:
@@ -57,7 +57,7 @@ async def test_a_listen_port_in_use_is_refused_even_while_the_link_is_down(
     monkeypatch.setattr(Process, "answers", True)
     path = userspace.socket_path("wg0")
     async with await asyncio.get_running_loop().create_unix_server(Process, path):
-        device = UserspaceInterface("wg0", await Connection.open("wg0"))
+        device = UserspaceInterface("wg0", Connection.open("wg0"))
         with socket.socket(type=socket.SOCK_DGRAM) as other:
             other.bind(("", 0))
             change = InterfaceConfig(listen_port=other.getsockname()[1])
