@@ -377,6 +377,10 @@ def test_bytes_are_counted_exactly_and_once(gateway: SharedGateway) -> None:
     machine = holder(gateway)
     phone = Namespace(gateway.phones["acme"].netns)
     phone.run("nft", "-f", "-", text=WITNESS)
+    # The standby may still have bytes from its time as the holder. It reports them when it stops.
+    standby = gateway.standby()
+    standby.stop()
+    standby.start()
 
     def read_both() -> tuple[Counter[str], Counter[str]] | None:
         """Return the totals and the phone's count, unless a keepalive came between the two."""
