@@ -28,7 +28,7 @@ from pathlib import Path
 from wgmap.addresses import IPAddress
 from wgmap.errors import ConflictError, WgmapError
 from wgmap.files import replace_file
-from wgmap.net import conntrack, neighbour_discovery
+from wgmap.net import conntrack, neighbour_discovery, sysctl
 from wgmap.net.errors import NetworkError
 from wgmap.wg.process import exists
 from wgmap_agent.host import forwarding
@@ -42,7 +42,7 @@ from wgmap_agent.shared_gateway import (
     remains,
     syscalls,
 )
-from wgmap_agent.shared_gateway.addresses import TENANT_INTERFACE, link_of
+from wgmap_agent.shared_gateway.addresses import CONTROL_PORT, DATA_PORT, TENANT_INTERFACE, link_of
 from wgmap_agent.shared_gateway.config import TenantsConfig
 from wgmap_agent.shared_gateway.core import Version
 from wgmap_agent.shared_gateway.files import Files
@@ -147,6 +147,9 @@ class Slots:
         with _entered(self._netns(slot)):
             iproute2.ip(link.tenant_commands())
             forwarding.enable({4, 6} if Path("/proc/sys/net/ipv6").exists() else {4}, None)
+            # A new wireguard-go binds an ephemeral port, and the machine forwards no spare one.
+            reserved = f"{DATA_PORT},{CONTROL_PORT}"
+            sysctl.write("net", "ipv4", "ip_local_reserved_ports", value=reserved)
         if handoff is not None:
             self._hand_off(slot, handoff)
 

@@ -2,6 +2,7 @@
 
 import os
 import secrets
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -13,11 +14,13 @@ import pytest
 
 from support.netns import netbed
 from support.waiting import TIMEOUT_S, wait_until
+from wgmap.net import sysctl
 from wgmap_agent.shared_gateway import processes, remains
+from wgmap_agent.shared_gateway.addresses import CONTROL_PORT, DATA_PORT
 from wgmap_agent.shared_gateway.config import TenantsConfig
 from wgmap_agent.shared_gateway.placement import Worker
-from wgmap_agent.shared_gateway.sandbox import RESOLV_CONF
-from wgmap_agent.shared_gateway.slots import Slots
+from wgmap_agent.shared_gateway.sandbox import NETNS, RESOLV_CONF
+from wgmap_agent.shared_gateway.slots import Slots, _entered
 
 pytestmark = [pytest.mark.netns, pytest.mark.guarantee]
 WORKERS = Worker(0, 1), Worker(2, 3)
@@ -195,3 +198,13 @@ def test_a_worker_that_keeps_a_removed_namespace_is_killed_and_no_other(bed: Bed
     assert has_ended(hostile)
     assert not has_ended(honest, 0)
     wait_until(lambda: not remains.find(), "the end of the kept namespace")
+
+
+@pytest.mark.parametrize("port", [DATA_PORT, CONTROL_PORT])
+def test_no_socket_of_a_slot_gets_a_port_of_its_agent_as_an_ephemeral_one(
+    bed: Bed, port: int
+) -> None:
+    with _entered(bed.slots.directory(0) / NETNS), socket.socket(type=socket.SOCK_DGRAM) as sock:
+        sysctl.write("net", "ipv4", "ip_local_port_range", value=f"{port}\t{port}")
+        with pytest.raises(OSError, match="in use"):
+            sock.bind(("", 0))
