@@ -19,8 +19,9 @@ from wgmap_agent.shared_gateway import processes, remains
 from wgmap_agent.shared_gateway.addresses import CONTROL_PORT, DATA_PORT
 from wgmap_agent.shared_gateway.config import TenantsConfig
 from wgmap_agent.shared_gateway.placement import Worker
-from wgmap_agent.shared_gateway.sandbox import NETNS, RESOLV_CONF
-from wgmap_agent.shared_gateway.slots import Slots, _entered
+from wgmap_agent.shared_gateway.sandbox import RESOLV_CONF
+from wgmap_agent.shared_gateway.slots import Slots
+from wgmap_chaos.lab.namespace import Namespace
 
 pytestmark = [pytest.mark.netns, pytest.mark.guarantee]
 WORKERS = Worker(0, 1), Worker(2, 3)
@@ -76,9 +77,13 @@ while os.read(0, 1):
 class Bed:
     """A machine with two workers of two slots each, which have no processes."""
 
-    def __init__(self, slots: Slots, stack: ExitStack) -> None:
-        self.slots = slots
+    def __init__(self, config: TenantsConfig, stack: ExitStack) -> None:
+        self.slots = Slots(config)
+        self._config = config
         self._stack = stack
+
+    def namespace(self, slot: int) -> Namespace:
+        return Namespace(f"{self._config.netns_prefix}{slot}")
 
     def start(self, slot: int, code: str) -> subprocess.Popen[str]:
         """Run code with the rights of a slot's worker, until its input is closed."""
@@ -110,7 +115,7 @@ def bed(tmp_path: Path) -> Iterator[Bed]:
             netns_prefix=network.name("t"),
             first_uid=1_950_000_000 + 100 * secrets.randbelow(400_000),
         )
-        made = Bed(Slots(config), stack)
+        made = Bed(config, stack)
         stack.callback(lambda: made.remove(*made.slots.installed()))
         for worker in WORKERS:
             for slot in worker.slots:
@@ -204,7 +209,7 @@ def test_a_worker_that_keeps_a_removed_namespace_is_killed_and_no_other(bed: Bed
 def test_no_socket_of_a_slot_gets_a_port_of_its_agent_as_an_ephemeral_one(
     bed: Bed, port: int
 ) -> None:
-    with _entered(bed.slots.directory(0) / NETNS), socket.socket(type=socket.SOCK_DGRAM) as sock:
+    with bed.namespace(0).entered(), socket.socket(type=socket.SOCK_DGRAM) as sock:
         sysctl.write("net", "ipv4", "ip_local_port_range", value=f"{port}\t{port}")
         with pytest.raises(OSError, match="in use"):
             sock.bind(("", 0))
