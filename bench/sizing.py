@@ -24,7 +24,6 @@ from typing import NamedTuple
 from bench.samples import NotPublishedError, Series, group, read_published
 from wgmap.protocol.shared_gateways import SEATS
 from wgmap_agent.core.control.registration import MAX_RETRY_S
-from wgmap_agent.core.control.subscriptions import WANTED_SERVERS
 from wgmap_agent.shared_gateway.placement import MAX_TENANTS_PER_WORKER
 from wgmap_chaos.run.fleet import CONTACTS_PER_HOUR, MOVES_PER_DAY, RENEWALS_PER_HOUR
 
@@ -111,7 +110,7 @@ def requests_per_s(servers: int, phase: Phase) -> Requests:
     lookups_per_hour = 2 * CONTACTS_PER_HOUR + RENEWALS_PER_HOUR
     lookups = lookups_per_hour / 3600 / alive
     if phase is Phase.FAILOVER:
-        lost_subscriptions = PEERS * WANTED_SERVERS / servers
+        lost_subscriptions = PEERS * 2 / servers
         lookups += lost_subscriptions / alive * REPLACED_IN_A_MINUTE / 60
     return Requests(CONTACTS_PER_HOUR / 3600 / alive, lookups)
 

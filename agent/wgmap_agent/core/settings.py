@@ -73,5 +73,6 @@ class Settings:
     default_max_age_s: float = 7 * 86_400.0  # the lifetime of all rights otherwise
     max_known_peers: int = 1_024  # (config)
 
-    # Registration.
-    renew_s: float = 300.0  # between renewals; each comes up to 20 % earlier, at random
+    # Between two checks at one server, and between two renewals of the registration. Each host
+    # takes up to 20 % less, at random.
+    renew_s: float = 300.0

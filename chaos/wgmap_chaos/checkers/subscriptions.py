@@ -1,18 +1,17 @@
 """Checks that all hosts of a fleet are subscribed again after each heal, within the agent's timers.
 
 A restarted responder has lost its subscriptions, and announces that. An idle host that misses the
-announcement finds out at its next liveness check, later than the timeout of all other progress.
+announcement finds out at its next check, later than the timeout of all other progress.
 """
 
-from wgmap_agent.core.control.servers import MAX_IDLE_S
-from wgmap_agent.core.control.subscriptions import RELAXED_SPREAD_S, RETRY_S
+from wgmap_agent.core.control.subscriptions import RETRY_S, SPREAD_S
 from wgmap_agent.core.settings import Settings
 from wgmap_chaos.checkers.result import Result, Violation
 from wgmap_chaos.history.history import History
 
-# The liveness check is due, and is sent at the next poll of the interface. The new lookup waits for
-# its random turn, and may have to be repeated once.
-BOUND_S = MAX_IDLE_S + Settings().idle_poll_s + RELAXED_SPREAD_S + RETRY_S
+# Of three servers one may be down, and lose its turn. A lookup that the check causes waits for its
+# random time, and may have to be repeated once.
+BOUND_S = 2 / 3 * Settings().renew_s + SPREAD_S + RETRY_S
 
 
 def all_subscribed_after_s(history: History, since: float) -> float | None:

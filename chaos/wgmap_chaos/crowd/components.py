@@ -16,6 +16,7 @@ from wgmap.protocol.nat_probe import Proof
 from wgmap.protocol.search import WINDOW_S
 from wgmap_agent.core.context import Context
 from wgmap_agent.core.control.bound import Bound
+from wgmap_agent.core.control.checks import Checks
 from wgmap_agent.core.control.discovery import Discovery
 from wgmap_agent.core.control.known_peers import KnownPeers
 from wgmap_agent.core.control.lookups import Lookups, ServerListReceived
@@ -28,11 +29,12 @@ from wgmap_agent.core.control.server_search import ServerSearch
 from wgmap_agent.core.control.servers import (
     SELDOM_S,
     Server,
+    ServerReturned,
     Servers,
     ServersChanged,
     ServerSilent,
 )
-from wgmap_agent.core.control.subscriptions import WANTED_SERVERS, Subscriptions
+from wgmap_agent.core.control.subscriptions import Subscriptions
 from wgmap_agent.core.events import ClusterRestarted, CoreEvent, Reconnected
 from wgmap_agent.core.schedule import MAX_DOUBLINGS, NEVER
 from wgmap_agent.core.types import Attachment, Identity, Saved, ServerInfo
@@ -62,9 +64,6 @@ class Components:
         self.lookups = self.new_lookups(self.servers.encoder)
         bound = Bound(context, saved, "peers")
         bound.max_age_s = NEVER  # Without a data plane, a host gives no rights that could expire.
-        self.subscriptions = _Subscriptions(
-            context, self.servers, self.lookups, self._known_peers, bound
-        )
         self.search = _ServerSearch(context, saved, attachment, self.servers)
         self.search.limit = None if environment.has_tunnels else environment.search_limit
         self.discovery = Discovery(context, identity, attachment, self.servers)
@@ -72,6 +71,16 @@ class Components:
             context, identity, saved, attachment, self.servers, self.discovery
         )
         self.registration.retry_s = environment.registration_retry_s
+        self.checks = Checks(context, self.servers, self.registration)
+        self.subscriptions = _Subscriptions(
+            context,
+            self.servers,
+            self.lookups,
+            self.checks,
+            records=self.records,
+            known_peers=self._known_peers,
+            bound=bound,
+        )
         self.reports = Reports(context, self.schedule)
 
     def new_lookups(self, encoder: RequestEncoder) -> Lookups:
@@ -89,6 +98,8 @@ class Components:
                 self.search.on_servers_changed(now)
                 if lost is None:
                     self.reports.on_server_available(now)
+            case ServerReturned() as returned:
+                self.subscriptions.on_server_returned(now, returned)
             case Reconnected():
                 self.registration.on_reconnected(now)
             case ClusterRestarted():
@@ -135,13 +146,12 @@ class _Servers(Servers):
 
 
 class _Subscriptions(Subscriptions):
-    def are_complete(self, live: Collection[Server], live_count: int) -> bool:
-        """Return whether each mapping is subscribed to at enough of the ``live`` servers."""
-        wanted = min(WANTED_SERVERS, live_count)
-        return all(
-            sum(server in live for server in subscription.servers) >= wanted
-            for subscription in self._by_key.values()
-        )
+    def start(self, now: float) -> None:
+        self._checks.start(now, self._by_peer_id.keys())
+
+    def are_held_at(self, live: Collection[Server]) -> bool:
+        """Return whether each mapping is subscribed to at one of the ``live`` servers."""
+        return not any(each.servers.isdisjoint(live) for each in self._by_key.values())
 
 
 class _ServerSearch(ServerSearch):

@@ -1,13 +1,13 @@
 """The dumps of a simulated host's control interface, from which its agent learns of handshakes.
 
 An agent dumps its interface every 0.8 s, which a crowd cannot afford. But a dump has an effect in
-only two cases: a server is due for a ping, or the tunnel of a silent server has shown life. So only
+only two cases: a tunnel has missed its rekeying, or that of a silent server has shown life. So only
 those dumps are made, the second at the random phase that a periodic one would have.
 """
 
 from wgmap.wg.interface import InterfaceState, PeerState
 from wgmap.wg.keys import PublicKey
-from wgmap_agent.core.control.servers import MIN_IDLE_S, Server
+from wgmap_agent.core.control.servers import MAX_IDLE_S, Server
 from wgmap_agent.core.schedule import NEVER
 from wgmap_chaos.crowd.components import Components
 from wgmap_chaos.crowd.environment import Environment
@@ -26,13 +26,15 @@ class Dumps:
     def dump(self, now: float) -> None:
         """Dump the interface, and schedule the dump at which the next server is due for a ping."""
         self._has_news = False
+        for server in () if self._environment.has_tunnels else self._servers.all:
+            server.rekeyed_at = now  # A tunnel that does not exist misses no rekeying.
         self._servers.on_interface_dump(now, InterfaceState("", None, 0, self._peers))
         due = [
-            server.heard_at + server.max_idle_s
+            server.ping_at
             for server in self._servers.all
             if server.heard_at is not None and not server.unresponsive
         ]
-        next_at = min([now + MIN_IDLE_S, *due])
+        next_at = min([now + MAX_IDLE_S, *due])
         if next_at <= now:  # That server has just been pinged, and owes its answer.
             next_at = now + self._environment.settings.poll_s
         self._timers.call_at(next_at, self.dump)
@@ -40,6 +42,8 @@ class Dumps:
     def on_activity(self, now: float, server: Server, *, is_handshake: bool) -> None:
         """Record that a server's tunnel has made a handshake, or has delivered a packet."""
         if server.heard_at is not None and server.unanswered_since == NEVER:
+            if is_handshake:
+                server.rekeyed_at = now  # This is all that a dump would make of it.
             return
         if not self._has_news:
             self.dump(now)  # The agent dates the activity by the dump before it.
@@ -50,11 +54,3 @@ class Dumps:
         peer = self._peers.get(key) or PeerState(key, None, (), 0, None, 0, 0)
         handshake = now if is_handshake else peer.last_handshake
         self._peers[key] = PeerState(key, None, (), 0, handshake, peer.rx_bytes + 1, 0)
-
-    def spread_pings(self, now: float) -> None:
-        """Bring each server's next ping to a random phase."""
-        for server in self._servers.all:
-            if server.heard_at is not None:
-                idle_s = self._environment.rng.uniform(0, server.max_idle_s)
-                server.heard_at = min(server.heard_at, now - idle_s)
-        self.dump(now)

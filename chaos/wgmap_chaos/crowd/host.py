@@ -15,8 +15,9 @@ from wgmap.addresses import Endpoint, IPAddress, host_prefix
 from wgmap.identifiers import TenantId
 from wgmap.lisp.messages import MapNotify, MapReply
 from wgmap.lisp.records import DEFAULT_PORT
-from wgmap.protocol import assignments, nat_probe, parts
+from wgmap.protocol import assignments, checks, nat_probe, parts
 from wgmap_agent.core import types
+from wgmap_agent.core.control.checks import Checked
 from wgmap_agent.core.control.discovery import EndpointsDiscovered
 from wgmap_agent.core.control.lookups import LookupFinished
 from wgmap_agent.core.control.map_requests import RequestEncoder
@@ -114,7 +115,7 @@ class Host:
         """Whether the host is registered, has the list of servers, and its report is recorded."""
         core = self._core
         is_registered = core.registration.acknowledged is not None and not self._waiting
-        has_list = core.subscriptions.are_complete(core.servers.all, 1)
+        has_list = core.subscriptions.are_held_at(core.servers.all)
         return is_registered and has_list and not core.reports.is_pending
 
     @property
@@ -129,15 +130,15 @@ class Host:
         return {name_of(server.info): server.incarnation for server in self._core.servers.all}
 
     def is_subscribed_at(self, live: Mapping[str, bytes]) -> bool:
-        """Return whether the list of servers and each active peer have all their subscriptions.
+        """Return whether the list of servers and each active peer have a subscription.
 
-        That is two each, unless fewer servers live. ``live`` has the servers at which they count,
-        as in ``incarnations``. A subscription at an earlier run of a responder does not count.
+        ``live`` has the servers at which they count, as in ``incarnations``. A subscription at an
+        earlier run of a responder does not count.
         """
         name_of = self._environment.name_of
         servers = self._core.servers.all
         current = [each for each in servers if each.incarnation == live.get(name_of(each.info))]
-        return self._core.subscriptions.are_complete(current, max(1, len(live)))
+        return self._core.subscriptions.are_held_at(current)
 
     # -------------------------------------------------------------------------- what a test does
 
@@ -145,6 +146,7 @@ class Host:
         """Start the agent as after a power-on of its host. ``done`` gets the acknowledgement."""
         self.stop(now)
         self.is_running = True
+        self._core.subscriptions.start(now)
         self._dumps.dump(now)
         self._report(now)
         self._take_number(done)
@@ -163,13 +165,13 @@ class Host:
         self._prepare_run()
 
     def move(self, now: float, done: OnAcknowledged | None = None) -> None:
-        """Roam to the host's next underlay address, register it, and look the active peers up."""
+        """Roam to the host's next underlay address, register it, and check the active peers."""
         underlay = self.identity.underlay
         self.address = underlay[(underlay.index(self.address) + 1) % len(underlay)]
         self._take_number(done)
         self._interface.wake(now)
         self._discover(now)
-        self._peers.on_move(now)
+        self._core.subscriptions.on_move(now)
         self._flush(now)
 
     def register(
@@ -233,10 +235,10 @@ class Host:
             self._flush(now)
 
     def spread_timers(self, now: float) -> None:
-        """Bring renewal and pings to random phases, as in a fleet that has run for long."""
-        wait_s = self._environment.rng.uniform(0, 0.9 * self._environment.settings.renew_s)
-        self._core.context.timers.hasten(now + wait_s, self._core.registration.send)
-        self._dumps.spread_pings(now)
+        """Bring the checks to a random phase, as in a fleet that has run for long."""
+        turn_s = self._environment.settings.renew_s / len(self._core.servers.all)
+        wait_s = self._environment.rng.uniform(0, 0.9 * turn_s)
+        self._core.context.timers.call_at(now + wait_s, self._core.checks.turn)
         self._flush(now)
 
     def skip_outage(self, now: float, done: OnAcknowledged | None = None) -> None:
@@ -279,6 +281,9 @@ class Host:
         if data.startswith(assignments.MESSAGE):
             if decoded := core.servers.received_assignment(now, source, data):
                 core.reports.on_message(now, *decoded)
+            return
+        if data.startswith(checks.MESSAGE):
+            core.checks.on_answer(now, source, data)
             return
         received = core.servers.received(now, source, data)
         if received is None:
@@ -372,6 +377,8 @@ class Host:
                 if update.refusal and is_confirmed(lookup.records):
                     self._peers.on_unknown_prefix(now, lookup.prefix)
                 self._queries.finish(now, lookup.nonce, lookup.server, lookup.records)
+            case Checked() as checked:
+                self._peers.on_checked(now, checked)
             case MappingExpired(key):
                 self._peers.on_expired(now, key)
             case EndpointsDiscovered():

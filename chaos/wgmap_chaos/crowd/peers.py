@@ -3,6 +3,7 @@
 from wgmap.addresses import IPNetwork
 from wgmap.identifiers import PeerId
 from wgmap.wg.keys import PublicKey
+from wgmap_agent.core.control.checks import Checked
 from wgmap_agent.core.control.records import MappingUpdate
 from wgmap_agent.core.control.servers import Server
 from wgmap_agent.core.control.subscriptions import Subscriptions
@@ -37,11 +38,12 @@ class ActivePeers:
             if former is not None and former.key != mapping.key:
                 self._subscriptions.unsubscribe(former.key)
             self._mappings[mapping.peer_id] = mapping
-            self._subscriptions.subscribe(now, server, mapping)
+            self._subscriptions.subscribe(now, server, mapping, update.stamps.get(mapping.peer_id))
 
-    def on_move(self, now: float) -> None:
-        """Look all peers up again, because the host's address has changed."""
-        self._subscriptions.void(now, [mapping.key for mapping in self._mappings.values()])
+    def on_checked(self, now: float, checked: Checked) -> None:
+        """Extend the mappings that a check has confirmed."""
+        for mapping in self._subscriptions.on_checked(now, checked):
+            self._mappings[mapping.peer_id] = self._subscriptions.extend(now, checked, mapping)
 
     def on_unknown_prefix(self, now: float, prefix: IPNetwork) -> None:
         """Remove the peer that had a prefix for which an authoritative reply has no mapping."""

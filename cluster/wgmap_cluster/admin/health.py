@@ -355,10 +355,10 @@ def _responder_problems(notes: Mapping[str, ServerNote]) -> Iterator[Problem]:
 
 def _subscription_problems(notes: Mapping[str, ServerNote]) -> Iterator[Problem]:
     for name, note in notes.items():
-        if note.evicts_subscriptions:
+        if note.refuses_subscriptions:
             yield Problem(
                 f"{name} has a full subscription table, so agents learn late of some changes",
-                f"add servers to share the load of {name}, or revoke peers that scan the overlay",
+                "revoke peers that scan the overlay, or lower cache.max_peers on the hosts",
             )
 
 

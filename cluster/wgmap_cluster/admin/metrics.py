@@ -59,12 +59,16 @@ RESPONDER = (
     ),
     MetricSpec("answer.negative", "Answers that an EID has no mapping."),
     MetricSpec("answer.denied", "Answers under a policy for a denied or unassigned EID."),
+    MetricSpec("check.received", "Checks, by which agents confirm and subscribe to their peers."),
     MetricSpec("device.lookup", "Lookups of a device's key by a gateway."),
     MetricSpec("device.pair_lookup", "Lookups of the rights of a pair of addresses by a gateway."),
     MetricSpec("device.hint", "Hints about a device's endpoint, for the standby gateways."),
     MetricSpec("device.notice", "Notices that make a gateway poll for changes, without retries."),
     MetricSpec("feed.dropped", "Messages to the replica that could not be sent."),
-    MetricSpec("peer_notification.timed_out", "Peer notifications that were never acknowledged."),
+    MetricSpec(
+        "peer_notification.timed_out",
+        "Peer notifications that asked for an acknowledgement, and got none.",
+    ),
     MetricSpec("names.received", "DNS queries for names of peers that were answered."),
     MetricSpec("probe.answered", "Probes of agents that ask for their outside port, answered."),
     MetricSpec(
@@ -116,11 +120,11 @@ RESPONDER = (
     MetricSpec(
         "shed.", "Datagrams dropped: more came than could be served or handed over.", "class"
     ),
-    MetricSpec("subscriptions.evicted", "Subscriptions evicted in favour of newer ones."),
-    MetricSpec("subscriptions.refused", "Subscriptions of agents that have too many."),
+    MetricSpec("subscriptions.evicted", "Subscriptions to unmapped EIDs, evicted for newer ones."),
+    MetricSpec("subscriptions.refused", "Subscriptions refused: an agent or a table has too many."),
     MetricSpec(
         "subscriptions.full",
-        "1 if a subscription was evicted in the last 10 minutes.",
+        "1 if the table of subscriptions was full in the last 10 minutes.",
         is_gauge=True,
     ),
     MetricSpec("index", "Last index of the log that all responders hold in full.", is_gauge=True),

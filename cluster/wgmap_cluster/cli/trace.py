@@ -209,17 +209,21 @@ def _contact_steps(view: "ContactsView", source: str, peer: str) -> Iterator[Ste
     for step, agent, subject in (("lookup", source, peer), ("notification", peer, source)):
         contact = contacts.get((agent, subject))
         detail = _describe_contact(agent, subject, contact) + suffix
-        yield Step(step, _is_acknowledged(contact), detail)
+        yield Step(step, _has_arrived(contact), detail)
 
 
-def _is_acknowledged(contact: "ContactView | None") -> bool | None:
-    """Return whether an agent acknowledged a notification; None if pending or not sent."""
+def _has_arrived(contact: "ContactView | None") -> bool | None:
+    """Return whether a notification has reached an agent; None if it is pending or was not sent.
+
+    A server asks for an acknowledgement as soon as the initiator repeats its lookup. So one that
+    was only sent has arrived, as far as the initiator can tell.
+    """
     if contact is None:
         return None
     states = {notification["state"] for notification in contact["notifications"]}
-    if "acknowledged" in states:
-        return True
-    return False if states == {"timed_out"} else None
+    if states <= {"pending", "timed_out"}:
+        return False if states == {"timed_out"} else None
+    return True
 
 
 def _describe_contact(agent: str, subject: str, contact: "ContactView | None") -> str:

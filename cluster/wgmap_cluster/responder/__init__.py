@@ -8,8 +8,11 @@ from its own copy of the replicated state, which the replica process streams to 
 - **Lookup** (Map-Request): ``lookups.Lookups.serve`` sends the Map-Reply.
 - **Registration** (Map-Register): ``registrations.Registrations.serve`` validates it, has the
   replica commit it, and then acknowledges it.
+- **Check**: ``checks.Checks.serve`` returns the stamps of an agent's peers, subscribes it to them,
+  and renews its registration.
 - **Notification** (Map-Notify): ``notifier.Notifier`` chooses the recipients, in ``on_lookup``
-  and ``on_changes``. ``outbox.Outboxes`` sends it and retransmits it until it is acknowledged.
+  and ``on_changes``. ``outbox.Outboxes`` retransmits that of a change until it is acknowledged.
+  ``receipts`` measures those of lookups, and ``contacts`` lists them for operators.
 - **Revocation**: it arrives as a row of the change stream, in ``StreamConsumer.apply``. From
   then on ``tables.Tables.peer_at`` rejects the peer, and ``Notifier._queue_revocations`` informs
   the agents. An agent that was offline catches up in ``Outboxes.on_agent_message``. ``unconfirmed``
@@ -30,8 +33,8 @@ A server may have several responders, each for a *shard* of the tenants (``strea
 first one reads the sockets, and ``handover`` passes the other shards' datagrams on.
 
 The other modules support these: ``tables`` (prefix matching), ``answers`` (record encoding),
-``subscriptions``, ``limits``, ``shares``, ``backlog``, ``early_drop``, ``floods`` and ``log_gate``
-(overload), and ``actions`` (the service's outputs).
+``subscriptions`` and ``negative_subscriptions``, ``limits``, ``shares``, ``backlog``,
+``early_drop``, ``floods`` and ``log_gate`` (overload), and ``actions`` (the service's outputs).
 
 Terms:
 

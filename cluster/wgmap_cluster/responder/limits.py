@@ -82,11 +82,10 @@ class Budget:
     """The rate limiters (*accounts*) of all peers and tenants, by peer number or by tenant.
 
     Attributes:
-        requests: The peer's lookups, DNS queries, heartbeats, queries about devices, and datagrams
-            of unknown types.
-        notifications: The notifications that its lookups cause, with their retransmissions. A
-            destination that never acknowledges makes a lookup cost eight of them. While this
-            account is empty, lookups are answered, but their destinations are not notified.
+        requests: The peer's lookups, checks, DNS queries, heartbeats, queries about devices, and
+            datagrams of unknown types.
+        notifications: The notifications that its lookups cause. While this account is empty,
+            lookups are answered, but their destinations are not notified.
         registers: Its Map-Registers and reports, in typical registrations. Each may reach the log.
         acks: Its Map-Notify-Acks and its catch-up on revocations. Other peers determine their
             number and size. While this account is empty, acknowledgements are dropped, and the
@@ -156,6 +155,11 @@ def decoding_cost(size: int, record_count: int) -> int:
     """
     duration = 3 + record_count + size // 32  # in lookups, as measured for the worst layouts
     return duration * duration
+
+
+def check_cost(peer_count: int) -> int:
+    """Return the cost of a check beyond that of its packet, if all its peers were new."""
+    return peer_count // 4
 
 
 def register_cost(data: bytes, mapping_count: int) -> int:

@@ -7,11 +7,11 @@ and the agent. ``notifier`` evaluates the policy for each pair, and notifies the
 differs from what was sent.
 
 A new policy concerns all subscriptions of its tenant, and a peer's new tags those from and to that
-peer. Subscriptions have no index by agent, so in both cases a recheck walks all peers of the
-tenant, in small steps. Changes that arrive meanwhile share the next recheck.
+peer. In both cases a recheck walks all peers of the tenant, in small steps. Changes that arrive
+meanwhile share the next recheck.
 
 An agent that was refused a subscription, because of its tenant's quota, is in every recheck: the
-responder does not know which peers it has, and makes it look them all up again.
+responder does not know which peers it has, and makes it check them all.
 """
 
 from collections import defaultdict
@@ -36,7 +36,7 @@ class PolicyRecheck:
         self,
         tenant: TenantId,
         consumer: StreamConsumer,
-        subscriptions: Subscriptions[PeerNumber],
+        subscriptions: Subscriptions,
         free_capacity: Callable[[PeerNumber], int],
     ) -> None:
         """Start idle. ``free_capacity`` returns how many more notifications an agent can take."""

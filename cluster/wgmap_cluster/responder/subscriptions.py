@@ -1,238 +1,221 @@
 """The table of subscriptions: which agents are notified when a subject changes (RFC 9437, 5).
 
-A *subject* is what an agent has looked up, usually a peer. Subscriptions are soft state. They
-expire with the TTL of the agent's cached mapping, and are lost when the responder restarts.
+A *subject* is a peer, or the set of map servers. Subscriptions are soft state, and are lost when
+the responder restarts. The table may hold tens of millions, so a subscription has no timer. Each
+agent has *rounds* instead. The end of a round ends the subscriptions that the agent has neither
+listed in a check, nor been told about, during that round.
 
-The table may hold millions of them, so it saves memory in two ways. Most subjects have a single
-subscriber, which is stored without a dictionary. Timestamps that are close share one float object.
+An agent's check ends its round. A subscriber that sends no checks, such as a LISP router, ends a
+round with its first message after MAX_ROUND_S, so each of its lookups subscribes it for a TTL.
+
+An agent that has stopped ends no round. It is soon notified no longer, but its tunnels outlast it.
+So its subscriptions stay for KEPT_S, and a revocation finds them (``unconfirmed``).
 """
 
-from collections import Counter, deque
-from collections.abc import Callable, Iterator
+from collections import OrderedDict, deque
+from collections.abc import Iterator, Mapping
 from collections.abc import Set as AbstractSet
 from math import inf
-from typing import Generic, TypeAlias, TypeVar
 
 from msgspec import Struct
 
-from wgmap.identifiers import DEFAULT_TENANT, PeerNumber, TenantId
+from wgmap.identifiers import PeerNumber, TenantId
+from wgmap.lisp.messages import MAX_TTL_MINUTES
+from wgmap.protocol.timing import ANSWER_TIMEOUT_S
 from wgmap_cluster.responder.shares import Quota
 from wgmap_cluster.responder.stream_consumer import SERVER_SET
+from wgmap_cluster.state.rows import Peer
 
-EXPIRY_SLACK_S = 0.5  # A subscription may last this much longer, so a quick renewal costs nothing.
-TIMESTAMP_PRECISION_S = 0.01
-COMPACTION_STEPS = 4  # entries that each addition checks while the age queue is too long
-MAX_RECENT = 4096  # subscriptions to peers that are listed for operators
-
-Subject = TypeVar(
-    "Subject", bound=int
-)  # a peer's number, or the number of an EID without a mapping
-
-
-class Subscription(Struct, Generic[Subject], frozen=True, gc=False):
-    """One agent's subscription to a peer or to the server list. A renewal replaces the object."""
-
-    subject: Subject
-    agent: PeerNumber
-    started_at: float
-    expires_at: float
-    tenant: TenantId = DEFAULT_TENANT  # of the agent
-    fingerprint: int = 0  # of the last verdict that the agent was told, or is being told
+MAX_ROUND_S = 60.0 * MAX_TTL_MINUTES
+STOPPED_S = 2 * MAX_ROUND_S  # A round that lasts so long belongs to an agent that has stopped.
+KEPT_S = 7 * 86_400.0  # By default no tunnel outlasts its agent for longer.
+# A check may have left before the agent heard of a peer, and arrive or be repeated this much later.
+CROSSING_S = 4 * ANSWER_TIMEOUT_S
+MAX_RECENT = 4096  # pairs that are listed for operators
+NEVER_TOLD = -inf  # the time of a subscription that only checks have asked for
 
 
-_ByAgent: TypeAlias = dict[PeerNumber, Subscription[Subject]]  # oldest first
+class _Subscriber(Struct, gc=False):
+    """The subscriptions of one agent."""
+
+    tenant: TenantId
+    round_began_at: float
+    told_at: dict[PeerNumber, float]  # by subject: the last reply or notification about it
+    listed: set[PeerNumber] | None = None  # in the pages of a check that is not complete yet
 
 
-class Subscriptions(Generic[Subject]):
-    """The subscribers of each subject, in bounded memory.
+class Subscriptions:
+    """The subscribers of each subject, each with the fingerprint of the last verdict it was told.
 
-    Beyond ``max_per_subject``, or the default tenant's quota, the oldest one there is evicted.
-    An agent with ``max_per_agent`` subscriptions gets no more, so that it cannot evict everybody
-    else's. Nor does a tenant at its quota.
+    An agent with ``max_per_agent`` subscriptions gets no more. Nor does a tenant at its quota.
 
     Attributes:
         quota: Its capacity may be changed.
-        evicted: The number of evictions.
-        evicted_at: The time of the last one.
-        refused: The number of subscriptions beyond the limit of their agent or its tenant.
+        refused: The number of subscriptions beyond these limits.
         refused_agents: Their agents, until the caller removes them.
+        full_at: The time of the last refusal that no limit of a customer has caused.
     """
 
-    def __init__(
-        self,
-        quota: Quota,
-        max_per_subject: float = inf,
-        max_per_agent: float = inf,
-        on_expiry: Callable[[Subscription[Subject]], None] = lambda _: None,
-    ) -> None:
-        self._on_expiry = on_expiry
-        self._max_per_subject = max_per_subject
+    def __init__(self, quota: Quota, max_per_agent: float = inf) -> None:
         self.quota = quota
         self._max_per_agent = max_per_agent
-        self._by_subject: dict[Subject, Subscription[Subject] | _ByAgent[Subject]] = {}
-        self._count_by_agent: Counter[PeerNumber] = Counter()
-        # Oldest first. Replaced and removed subscriptions stay here until a sweep drops them.
-        self._age_queue: deque[Subscription[Subject]] = deque()
-        self._tenants_age_queue: deque[Subscription[Subject]] = (
-            deque()
-        )  # Nothing is evicted from this one.
-        self._recent: deque[Subscription[Subject]] = deque(maxlen=MAX_RECENT)
-        self._shared_start = 0.0
-        self._shared_expiry = 0.0
-        self.evicted = 0
-        self.evicted_at = -inf
+        self._by_subject: dict[PeerNumber, dict[PeerNumber, int]] = {}  # fingerprints, by agent
+        self._by_agent = OrderedDict[PeerNumber, _Subscriber]()  # the oldest round first
+        self._recent = deque[tuple[PeerNumber, PeerNumber]](maxlen=MAX_RECENT)
         self.refused = 0
         self.refused_agents: set[PeerNumber] = set()
+        self.full_at = -inf
 
     def __len__(self) -> int:
         return self.quota.total
 
-    def add(
-        self,
-        subject: Subject,
-        agent: PeerNumber,
-        now: float,
-        expires_at: float,
-        tenant: TenantId = DEFAULT_TENANT,
-        fingerprint: int = 0,
-    ) -> bool:
-        """Subscribe an agent, or extend its subscription, until at least ``expires_at``.
+    # ------------------------------------------------------------------------------- changes
+
+    def add(self, subject: PeerNumber, agent: Peer, fingerprint: int, now: float) -> bool:
+        """Subscribe an agent that is being told about a subject, until its next round has ended.
 
         Returns whether the subscription had a different policy verdict before.
         """
-        is_revised = False
-        entry = self._by_subject.get(subject)
-        existing = entry.get(agent) if isinstance(entry, dict) else entry
-        if existing is not None and existing.agent == agent:
-            is_revised = existing.fingerprint != fingerprint
-            if existing.expires_at >= expires_at and not is_revised:
-                return False
-            expires_at = max(expires_at, existing.expires_at)
-            self._remove(existing)
-        elif self._count_by_agent[agent] >= self._max_per_agent or (
-            tenant and self.quota.is_full(tenant)
-        ):
+        subscriber = self._by_agent.get(agent.number) or self._add_subscriber(agent, now)
+        former = fingerprint
+        if subject in subscriber.told_at:
+            fingerprints = self._by_subject[subject]
+            former = fingerprints[agent.number]
+            fingerprints[agent.number] = fingerprint
+        elif not self._insert(subject, agent.number, subscriber, fingerprint, now):
+            return False
+        subscriber.told_at[subject] = now
+        if subject != SERVER_SET:
+            self._recent.append((subject, agent.number))
+        return former != fingerprint
+
+    def on_check(
+        self, agent: Peer, listed: Mapping[PeerNumber, int], now: float, *, is_last_page: bool
+    ) -> None:
+        """Subscribe an agent to the subjects in a page of its check; the last one ends the round.
+
+        ``listed`` has the fingerprint of each subject's present verdict.
+        """
+        subscriber = self._by_agent.get(agent.number) or self._add_subscriber(agent, now)
+        for subject in listed.keys() - subscriber.told_at.keys():
+            self._insert(subject, agent.number, subscriber, listed[subject], now)
+        if is_last_page:
+            self._end_round(agent.number, subscriber, listed.keys(), now)
+        else:
+            subscriber.listed = subscriber.listed or set()
+            subscriber.listed |= listed.keys() & subscriber.told_at.keys()
+
+    def on_agent_message(self, agent: PeerNumber, now: float) -> None:
+        """End the round of a subscriber that runs, but has sent no check for MAX_ROUND_S."""
+        subscriber = self._by_agent.get(agent)
+        if subscriber is not None and now >= subscriber.round_began_at + MAX_ROUND_S:
+            self._end_round(agent, subscriber, frozenset(), now)
+
+    def discard(self, subject: PeerNumber, agent: PeerNumber) -> None:
+        """End an agent's subscription to a peer or to the server list, if it has one."""
+        subscriber = self._by_agent.get(agent)
+        if subscriber is None or subscriber.told_at.pop(subject, None) is None:
+            return
+        fingerprints = self._by_subject[subject]
+        del fingerprints[agent]
+        if not fingerprints:
+            del self._by_subject[subject]
+        self.quota.count(subscriber.tenant, -1)
+
+    def forget(self, agent: PeerNumber) -> None:
+        """End all subscriptions of an agent."""
+        self.refused_agents.discard(agent)
+        if subscriber := self._by_agent.get(agent):
+            for subject in list(subscriber.told_at):
+                self.discard(subject, agent)
+            del self._by_agent[agent]
+
+    def sweep(self, now: float, count: int) -> None:
+        """Forget the agents that stopped KEPT_S ago, until about ``count`` subscriptions ended."""
+        while self._by_agent and count > 0:
+            agent, subscriber = next(iter(self._by_agent.items()))
+            if now < subscriber.round_began_at + STOPPED_S + KEPT_S:
+                return
+            count -= 1 + len(subscriber.told_at)
+            self.forget(agent)
+
+    def _add_subscriber(self, agent: Peer, now: float) -> _Subscriber:
+        subscriber = _Subscriber(agent.tenant, now, {})
+        self._by_agent[agent.number] = subscriber
+        return subscriber
+
+    def _insert(
+        self,
+        subject: PeerNumber,
+        agent: PeerNumber,
+        subscriber: _Subscriber,
+        fingerprint: int,
+        now: float,
+    ) -> bool:
+        """Add a subscription that does not exist yet; return False if a limit refuses it."""
+        tenant = subscriber.tenant
+        is_full = self.quota.is_full(tenant)
+        if is_full or len(subscriber.told_at) >= self._max_per_agent:
             self.refused += 1
             self.refused_agents.add(agent)
+            if is_full and not (tenant and self.quota.held[tenant] >= self.quota.limit(tenant)):
+                self.full_at = now
             return False
-        elif isinstance(entry, dict) and len(entry) >= self._max_per_subject:
-            self._remove(next(iter(entry.values())))
-            self.evicted += 1
-            self.evicted_at = now
-        elif self.quota.is_full(tenant):
-            self._remove_oldest()
-            self.evicted += 1
-            self.evicted_at = now
-        if not self._shared_start <= now < self._shared_start + TIMESTAMP_PRECISION_S:
-            self._shared_start = now
-        if not expires_at <= self._shared_expiry < expires_at + EXPIRY_SLACK_S:
-            self._shared_expiry = expires_at + EXPIRY_SLACK_S
-        times = self._shared_start, self._shared_expiry
-        self._insert(Subscription(subject, agent, *times, tenant, fingerprint))
-        return is_revised
+        self._by_subject.setdefault(subject, {})[agent] = fingerprint
+        subscriber.told_at[subject] = NEVER_TOLD
+        self.quota.count(tenant, 1)
+        return True
 
-    def discard(self, subject: Subject, agent: PeerNumber) -> None:
-        """End an agent's subscription to a peer or to the server list, if it has one."""
-        if subscription := self.get(subject, agent, -inf):
-            self._remove(subscription)
+    def _end_round(
+        self,
+        agent: PeerNumber,
+        subscriber: _Subscriber,
+        listed: AbstractSet[PeerNumber],
+        now: float,
+    ) -> None:
+        unlisted = subscriber.told_at.keys() - listed
+        unlisted.difference_update(subscriber.listed or ())
+        kept_since = min(subscriber.round_began_at, now - CROSSING_S)
+        for subject in unlisted:
+            if subscriber.told_at[subject] < kept_since:
+                self.discard(subject, agent)
+        subscriber.listed = None
+        subscriber.round_began_at = now
+        self._by_agent.move_to_end(agent)
 
-    def agents_of(self, subject: Subject) -> AbstractSet[PeerNumber]:
-        """Return the agents subscribed to a peer, without a copy. Some may have expired."""
-        entry = self._by_subject.get(subject, {})
-        return entry.keys() if isinstance(entry, dict) else {entry.agent}
+    # ------------------------------------------------------------------------------- queries
 
-    def subscribers(self, subject: Subject, now: float) -> list[PeerNumber]:
-        """Remove the expired subscriptions to a peer, and return the agents still subscribed."""
-        for subscription in self._of_subject(subject):
-            if subscription.expires_at < now:
-                self._remove(subscription)
-                self._on_expiry(subscription)
-        return [subscription.agent for subscription in self._of_subject(subject)]
+    def agents_of(self, subject: PeerNumber) -> AbstractSet[PeerNumber]:
+        """Return the agents subscribed to a peer, without a copy. Some may have stopped."""
+        return self._by_subject.get(subject, {}).keys()
 
-    def get(self, subject: Subject, agent: PeerNumber, now: float) -> Subscription[Subject] | None:
-        """Return an agent's subscription to a peer, or None if it is absent or has expired."""
-        entry = self._by_subject.get(subject)
-        subscription = entry.get(agent) if isinstance(entry, dict) else entry
-        if subscription is None or subscription.agent != agent or subscription.expires_at < now:
-            return None
-        return subscription
+    def running_agents_of(self, subject: PeerNumber, now: float) -> list[PeerNumber]:
+        """Return the agents subscribed to a peer, except those that have stopped."""
+        return [agent for agent in self.agents_of(subject) if self.is_running(agent, now)]
 
-    def recent(self) -> Iterator[tuple[Subject, PeerNumber]]:
-        """Yield the newest MAX_RECENT subscriptions as (peer, agent). Some may have expired."""
-        for subscription in filter(self._is_current, reversed(self._recent)):
-            yield subscription.subject, subscription.agent
+    def is_running(self, agent: PeerNumber, now: float) -> bool:
+        """Return whether an agent has subscriptions, and has not stopped."""
+        subscriber = self._by_agent.get(agent)
+        return subscriber is not None and now < subscriber.round_began_at + STOPPED_S
 
-    def recent_of(self, subject: Subject) -> Iterator[tuple[Subject, PeerNumber]]:
-        """Yield one peer's subscribers as (peer, agent), newest first. Some may have expired."""
-        for subscription in reversed(self._of_subject(subject)):
-            yield subscription.subject, subscription.agent
+    def fingerprint(self, subject: PeerNumber, agent: PeerNumber) -> int | None:
+        """Return the verdict that a subscriber was told about a peer; None if it is none."""
+        return self._by_subject.get(subject, {}).get(agent)
 
-    def subjects(self) -> list[Subject]:
+    def told_at(self, subject: PeerNumber, agent: PeerNumber) -> float:
+        """Return when a subscriber last got a reply or notification about a peer, or NEVER_TOLD."""
+        subscriber = self._by_agent.get(agent)
+        return subscriber.told_at.get(subject, NEVER_TOLD) if subscriber else NEVER_TOLD
+
+    def subjects(self) -> list[PeerNumber]:
         """Return the peers that have subscribers, and the server list's number if that has any."""
         return list(self._by_subject)
 
-    def sweep(self, now: float, count: int) -> None:
-        """Remove expired subscriptions, checking only the next ``count`` of each queue."""
-        self._sweep(self._age_queue, now, count)
-        self._sweep(self._tenants_age_queue, now, count)
+    def subjects_of(self, agent: PeerNumber) -> AbstractSet[PeerNumber]:
+        """Return the subjects of an agent's subscriptions, without a copy."""
+        subscriber = self._by_agent.get(agent)
+        return subscriber.told_at.keys() if subscriber else frozenset()
 
-    def _sweep(self, age_queue: deque[Subscription[Subject]], now: float, count: int) -> None:
-        for _ in range(min(count, len(age_queue))):
-            subscription = age_queue.popleft()
-            if not self._is_current(subscription):
-                continue
-            if subscription.expires_at < now:
-                self._remove(subscription)
-                self._on_expiry(subscription)
-            else:
-                age_queue.append(subscription)
-
-    def _of_subject(self, subject: Subject) -> list[Subscription[Subject]]:
-        entry = self._by_subject.get(subject)
-        if entry is None:
-            return []
-        return list(entry.values()) if isinstance(entry, dict) else [entry]
-
-    def _is_current(self, subscription: Subscription[Subject]) -> bool:
-        """Return whether a subscription is still in the table: neither replaced nor removed."""
-        entry = self._by_subject.get(subscription.subject)
-        return (entry.get(subscription.agent) if isinstance(entry, dict) else entry) is subscription
-
-    def _insert(self, subscription: Subscription[Subject]) -> None:
-        subject = subscription.subject
-        entry = self._by_subject.get(subject)
-        if entry is None:
-            self._by_subject[subject] = subscription
-        elif isinstance(entry, dict):
-            entry[subscription.agent] = subscription
-        else:
-            self._by_subject[subject] = {entry.agent: entry, subscription.agent: subscription}
-        self._count_by_agent[subscription.agent] += 1
-        self.quota.count(subscription.tenant, 1)
-        is_default = subscription.tenant == DEFAULT_TENANT
-        age_queue = self._age_queue if is_default else self._tenants_age_queue
-        age_queue.append(subscription)
-        if subject != SERVER_SET:
-            self._recent.append(subscription)
-        if len(age_queue) > 2 * self.quota.total + 64:
-            # More than half of the queue is outdated. Dropping it all at once would delay lookups,
-            # so each addition drops a few entries, or rotates the queue towards outdated ones. At
-            # the time -inf, the sweep expires nothing.
-            self._sweep(age_queue, -inf, COMPACTION_STEPS)
-
-    def _remove_oldest(self) -> None:
-        subscription = self._age_queue.popleft()
-        while not self._is_current(subscription):
-            subscription = self._age_queue.popleft()
-        self._remove(subscription)
-
-    def _remove(self, subscription: Subscription[Subject]) -> None:
-        entry = self._by_subject[subscription.subject]
-        if isinstance(entry, dict):
-            del entry[subscription.agent]
-        if not isinstance(entry, dict) or not entry:
-            del self._by_subject[subscription.subject]
-        self.quota.count(subscription.tenant, -1)
-        self._count_by_agent[subscription.agent] -= 1
-        if not self._count_by_agent[subscription.agent]:
-            del self._count_by_agent[subscription.agent]
+    def recent(self) -> Iterator[tuple[PeerNumber, PeerNumber]]:
+        """Yield the pairs (peer, agent) of the last MAX_RECENT messages, the newest first."""
+        return iter(dict.fromkeys(reversed(self._recent)))

@@ -1,8 +1,8 @@
 """The hosts that had a tunnel to a revoked peer, and have not confirmed that they dropped it.
 
 A host may have a tunnel to each peer to which it has subscribed, and a gateway's member to each of
-the gateway's devices. The tunnels of a stopped agent outlast its subscriptions, so these are
-remembered beyond their expiry. A host confirms a revocation with a sync token that covers it, and a
+the gateway's devices. That includes a host whose agent has stopped (``subscriptions``).
+A host confirms a revocation with a sync token that covers it, and a
 member confirms that of a device by polling its feed. Until then ``wgmap peer revoke`` and ``wgmap
 status`` name the host (``replica.unconfirmed``).
 
@@ -14,21 +14,13 @@ from itertools import islice
 from typing import NamedTuple
 
 from wgmap.identifiers import PeerNumber, TenantId
-from wgmap.lisp.messages import MAX_TTL_MINUTES
-from wgmap_cluster.responder.shares import Quota
-from wgmap_cluster.responder.stream_consumer import SERVER_SET, StreamConsumer
-from wgmap_cluster.responder.subscriptions import Subscription, Subscriptions
+from wgmap_cluster.responder.stream_consumer import StreamConsumer
 from wgmap_cluster.state.rows import Peer, Revocation
 from wgmap_cluster.stream.messages import UnconfirmedHost, UnconfirmedQuery
 
 MAX_PER_HOST = 64  # revocations; a host that has missed more is listed for the newest ones
 MAX_LISTED = 5000  # hosts in one reply, which is built without yielding
 OVERDUE_S = 10.0  # A working agent has confirmed a revocation long before.
-# The log has a running agent's renewal at least this often (``registration.is_renewal_due``).
-RENEWED_S = 0.75 * 60 * MAX_TTL_MINUTES
-LAPSED_S = 7 * 86_400.0  # By default no tunnel outlasts its agent for longer.
-MAX_LAPSED = 1 << 20  # expired subscriptions
-TENANT_LAPSED = 40_000
 
 
 class Pending(NamedTuple):
@@ -45,29 +37,6 @@ class UnconfirmedRevocations:
         self._consumer = consumer
         self._by_tenant: dict[TenantId, dict[PeerNumber, tuple[Pending, ...]]] = {}
         self._tenants: dict[PeerNumber, TenantId] = {}  # by host
-        quota = Quota(MAX_LAPSED, TENANT_LAPSED, consumer.scale)
-        self._lapsed = Subscriptions[PeerNumber](quota, on_expiry=self._keep_if_stopped)
-
-    def on_expiry(self, subscription: Subscription[PeerNumber]) -> None:
-        """Remember an expired subscription until it is clear whether its agent still runs."""
-        if subscription.subject != SERVER_SET:
-            self._remember(subscription, RENEWED_S)
-
-    def _keep_if_stopped(self, lapsed: Subscription[PeerNumber]) -> None:
-        """Remember a subscription for LAPSED_S, unless its agent runs and has dropped the peer."""
-        tables = self._consumer.tables
-        last = tables.registrations.get(lapsed.agent)
-        has_stopped = last is not None and tables.cluster.clock - last.seen >= RENEWED_S
-        if has_stopped and lapsed.expires_at - lapsed.started_at < LAPSED_S:
-            self._remember(lapsed, LAPSED_S)
-
-    def _remember(self, expired: Subscription[PeerNumber], duration_s: float) -> None:
-        start = expired.expires_at
-        self._lapsed.add(expired.subject, expired.agent, start, start + duration_s, expired.tenant)
-
-    def sweep(self, now: float, count: int) -> None:
-        """Forget subscriptions that expired long ago, checking only the next ``count``."""
-        self._lapsed.sweep(now, count)
 
     def add(
         self, revocation: Revocation, subscribers: Collection[PeerNumber], now: float
@@ -77,8 +46,7 @@ class UnconfirmedRevocations:
         A plain LISP client is none of them: it has no tunnels, and confirms nothing.
         """
         tables = self._consumer.tables
-        lapsed = self._lapsed.agents_of(revocation.peer)
-        numbers = dict.fromkeys((*subscribers, *lapsed, *self._gateway_members(revocation)))
+        numbers = dict.fromkeys((*subscribers, *self._gateway_members(revocation)))
         hosts = [
             host
             for host in map(tables.peers.get, numbers)

@@ -134,7 +134,7 @@ class Contact(Struct, frozen=True, array_like=True):
     agent: PeerNumber
     subject: PeerNumber
     age_s: float
-    state: str  # acknowledged, pending or timed_out
+    state: str  # sent; or, if an acknowledgement is missing, pending or timed_out
 
 
 class ContactsQuery(Message, frozen=True, tag=8):

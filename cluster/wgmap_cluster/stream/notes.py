@@ -37,7 +37,7 @@ class ServerNote(msgspec.Struct, frozen=True, array_like=True):
     wall_s: int | None = None  # its Unix time, for ``ClusterTime`` and to warn of clock skew
     fsync_s: float | None = None  # LogStatus.fsync_s, rounded so that notes seldom change
     newcomers: tuple[str, ...] = ()  # servers without a vote to which it has a tunnel
-    evicts_subscriptions: bool = False  # whether its responder's table was full lately
+    refuses_subscriptions: bool = False  # whether its responder's table was full lately
     is_deaf: bool = False  # whether it leads, and no server receives packets from any host
     certificates: dict[str, int] = {}  # ``certificates.read_expiries``
     backup_time: int | None = None  # ``state_dir.backup_time``; None if backups are switched off

@@ -16,6 +16,7 @@ import math
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from operator import attrgetter
+from typing import NamedTuple
 
 from wgmap.addresses import Endpoint, IPAddress, IPNetwork, host_prefix
 from wgmap.identifiers import PeerId
@@ -49,11 +50,21 @@ _MIN_WEIGHT = 1e-9  # stands in for a weight of 0
 _BY_PRIORITY = attrgetter("priority")
 
 
+class Stamp(NamedTuple):
+    """The stamp of a peer's records (``wgmap.protocol.checks``), and what we have made of them."""
+
+    value: bytes
+    view: object  # ``RecordReader.view_of`` the mapping, when it was read
+    # None if some records were rejected or missing. A check must not confirm such a mapping.
+    mapping: Mapping | None
+
+
 @dataclass(slots=True)
 class MappingUpdate:
     """The validated mappings, withdrawals and revocations of one Map-Reply or Map-Notify."""
 
     mappings: list[Mapping] = field(default_factory=list)  # one for each peer
+    stamps: dict[PeerId, Stamp] = field(default_factory=dict)  # of those that came with one
     withdrawals: list[Withdrawal] = field(default_factory=list)
     revoked: set[PeerId] = field(default_factory=set)
     # IDs of peers that are denied now, but may be allowed again
@@ -108,12 +119,36 @@ class RecordReader:
         if update.revoked:
             self._remember_revoked(update.revoked)
         for peer_records in records_by_peer.values():
-            mapping = self._read_mapping(now, peer_records, confirmed_at)
-            if mapping is not None:
-                update.mappings.append(mapping)
-            elif peer_id := peer_records[0].peer_id:
-                update.withdrawals.append(Withdrawal(peer_id, _map_versions(peer_records)))
+            self._read_peer(now, peer_records, confirmed_at, update)
         return update
+
+    def _read_peer(
+        self, now: float, records: list[Record], confirmed_at: float, update: MappingUpdate
+    ) -> None:
+        """Add the mapping in one peer's records to an update, or else the peer's withdrawal."""
+        first = records[0]
+        mapping = self._read_mapping(now, records, confirmed_at)
+        if mapping is None:
+            if first.peer_id:
+                update.withdrawals.append(Withdrawal(first.peer_id, _map_versions(records)))
+            return
+        update.mappings.append(mapping)
+        if first.stamp:
+            is_whole = len(mapping.prefixes) == len(records) and not mapping.is_partial
+            stamp = Stamp(first.stamp, self.view_of(mapping), mapping if is_whole else None)
+            update.stamps[mapping.peer_id] = stamp
+
+    def view_of(self, mapping: Mapping) -> object:
+        """Return the facts about this host by which a peer's endpoints are chosen from its records.
+
+        These are our IP versions, and whether the peer is behind the same NAT. When they change,
+        the same records give another mapping.
+        """
+        outside = self._attachment.outside
+        shares_nat = False
+        if outside is not None and mapping.has_nat:
+            shares_nat = outside.address in [endpoint.address for endpoint in mapping.endpoints]
+        return shares_nat, frozenset([address.version for address in self._attachment.underlay])
 
     def needs_proof(self, records: Sequence[Record]) -> bool:
         """Return whether a peer's records have a data key whose certificate must be verified."""

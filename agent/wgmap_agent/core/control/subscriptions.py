@@ -1,13 +1,15 @@
-"""Keeps the mappings in use subscribed to at two map servers each (RFC 9437; ADR 8).
+"""Keeps the mappings in use confirmed, and subscribed to at all map servers (RFC 9437; ADR 8).
 
-A server notifies an agent of a mapping's changes from the agent's lookup until the TTL ends or the
-server restarts. One rule covers all cases: a mapping with fewer than two subscriptions is
-*refreshed*, that is, looked up at another server. So any server may die just before a change.
+A lookup subscribes the agent at one server, and its ``checks`` at all others. The answer to a check
+has each peer's *stamp*. An equal one confirms the mapping as a reply would, but only if the tunnel
+has that mapping just as the server stated it. So a check extends rights, and never gives any.
 
-The loss of a subscription is noticed late and repaired slowly, to spare the servers. An agent whose
-address changes cannot afford that: if its peer has moved too, neither can reach the other, and only
-a server can tell them where to send. So after a move, the subscriptions of all peers with a session
-count as lost (``void``).
+A mapping is *refreshed*, that is, looked up again, if its stamp is outdated, if it is unconfirmed
+or tentative, or when its TTL ends. A router's or a group's is also looked up at a second server at
+once, because its failover must be noticed even if the first server dies with it.
+
+An agent whose address changes relies on no subscription: if its peer has moved too, neither can
+reach the other, and only a server can tell them where to send. So it checks at all servers at once.
 
 A peer may be able to suppress the records about it, for example if it routes our packets to the
 servers and drops some. It must not keep its access that way, yet an outage of the servers must take
@@ -33,32 +35,36 @@ The list of map servers is kept up to date in the same way, under the key SERVER
 """
 
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from wgmap.addresses import IPNetwork
+from wgmap.identifiers import PeerId
 from wgmap.lisp.messages import Record
+from wgmap.protocol.checks import NO_STAMP
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.core.context import Context
 from wgmap_agent.core.control.bound import Bound
+from wgmap_agent.core.control.checks import Checked, Checks
 from wgmap_agent.core.control.known_peers import KnownPeers
 from wgmap_agent.core.control.lookups import Lookups
-from wgmap_agent.core.control.servers import SERVER_LIST, Server, Servers
+from wgmap_agent.core.control.records import RecordReader, Stamp
+from wgmap_agent.core.control.servers import SERVER_LIST, Server, ServerReturned, Servers
 from wgmap_agent.core.events import CoreEvent
 from wgmap_agent.core.schedule import NEVER, backoff
 from wgmap_agent.core.types import Mapping
 
-WANTED_SERVERS = 2  # the number of servers at which each mapping is subscribed to
+ROUTER_SERVERS = 2  # at which a router's mapping is subscribed to without waiting for a check
 RETRY_S = 30.0  # after a refresh that got no answer, or could not be started
 MAX_FAILED_TRIALS = 3  # A quorum may have returned only at the end of the first one.
 UNCONFIRMED_RETRY_S = 1.0  # after a non-authoritative answer; doubled up to RETRY_S
 # The second server may lag behind the first by the staleness limit, so it is asked a little later.
 SECOND_SERVER_MARGIN = 1.25
 MAX_DOUBLINGS = 5  # of that delay, while refreshes add no server
-# A whole fleet sees a server fail or return at once, so the refreshes are spread over some time.
-URGENT_SPREAD_S = 5.0
-RELAXED_SPREAD_S = 20.0  # if a server was lost, and another one still notifies us
+# A whole fleet sees a server fail or return at once, so what follows is spread over this time.
+SPREAD_S = 5.0
 MOVE_DELAY_S = 0.005  # After a move, the control tunnels must get their new source address first.
 CACHE_INTERVAL_S = 30.0  # between two updates of a known peer whose mapping has not changed
+CACHE_RENEWALS = 24  # in a known peer's lifetime, by checks; each may cost a write to the disk
 
 
 @dataclass(slots=True)
@@ -68,7 +74,11 @@ class Subscription:
     mapping: Mapping
     confirmed_at: float  # by a quorum; initially the time of the ``Bound``
     confirm_by: float  # The mapping is given up then.
-    servers: dict[Server, float] = field(default_factory=dict)  # with the end of each one's TTL
+    servers: set[Server] = field(default_factory=set)
+    stamp: bytes = NO_STAMP  # of the last message about the peer
+    view: object = None  # as in ``Stamp``
+    is_as_stamped: bool = False  # ``mapping`` is just what that message has stated.
+    is_outdated: bool = False  # according to a check, until the next message about the peer
     cached_at: float = -NEVER  # when it was last added to the known peers
     unconfirmed_count: int = 0  # non-authoritative mappings since the last authoritative one
     # The servers that were asked since the last refresh that added a server, each with the ordinal
@@ -89,10 +99,9 @@ class Subscription:
         """The number of refreshes since the last one that added a server."""
         return max(self.asked.values(), default=0)
 
-    @property
-    def expires(self) -> float:
-        """The time at which the mapping, or its subscription at any server, expires."""
-        return min([self.mapping.expires, *self.servers.values()])
+    def is_stale(self, now: float) -> bool:
+        """Return whether the mapping is unconfirmed, expired or outdated."""
+        return self.mapping.confirmed is None or self.mapping.expires <= now or self.is_outdated
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,35 +114,52 @@ class MappingExpired(CoreEvent):
 class Subscriptions:
     """The subscriptions to all peers that have a tunnel, by data key."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913  # one for each component
         self,
         context: Context,
         servers: Servers,
         lookups: Lookups,
+        checks: Checks,
+        *,
+        records: RecordReader,
         known_peers: KnownPeers,
         bound: Bound,
+        is_router: bool = False,
     ) -> None:
+        """Start with the list of servers. ``is_router``: this host forwards, or is in a group."""
         self._context = context
         self._settings = context.settings
         self._timers = context.timers
         self._servers = servers
         self._lookups = lookups
+        self._checks = checks
+        self._records = records
         self._known_peers = known_peers
         self._bound = bound
+        self._is_router = is_router
         self._by_key: dict[PublicKey, Subscription] = {}
+        self._by_peer_id = dict[PeerId, Subscription]()  # without those whose ID is unknown
         self.subscribe(0.0, None, servers.list)
 
     def start(self, now: float) -> None:
-        """Start the timer that tracks the age of cached access rights."""
+        """Start the checks, and the timer that tracks the age of cached access rights."""
+        self._checks.start(now, self._by_peer_id.keys())
         self._timers.call_at(self._bound.next_check_at(now), self._update_bound, -NEVER)
 
     def subscribe(
-        self, now: float, server: Server | None, mapping: Mapping, *, is_up: bool = False
+        self,
+        now: float,
+        server: Server | None,
+        mapping: Mapping,
+        stamp: Stamp | None = None,
+        *,
+        is_up: bool = False,
     ) -> None:
         """Record the newest mapping of a peer in use, and schedule its next refresh.
 
         ``server`` sent the mapping in a reply or a notification; it is None if the mapping is from
-        a previous run or the known peers. ``is_up`` says that the peer has a session.
+        a previous run or the known peers. ``stamp`` is from the same message. ``is_up`` says that
+        the peer has a session.
         """
         subscription = self._by_key.get(mapping.key)
         if subscription is None:
@@ -149,7 +175,20 @@ class Subscriptions:
             # Two servers may disagree for the staleness limit, and the one that is behind may die.
             subscription.servers.clear()
             subscription.tentative_since = now
+        self._unindex(subscription)
+        if mapping.peer_id:
+            self._by_peer_id[mapping.peer_id] = subscription
+        subscription.stamp = stamp.value if stamp else NO_STAMP
+        subscription.view = stamp.view if stamp else None
+        subscription.is_as_stamped = stamp is not None and stamp.mapping == mapping
+        self._schedule(now, server, subscription, mapping)
+
+    def _schedule(
+        self, now: float, server: Server | None, subscription: Subscription, mapping: Mapping
+    ) -> None:
+        """Give a subscription its new mapping, and schedule the next refresh."""
         subscription.mapping = mapping
+        subscription.is_outdated = False
         if mapping.confirmed is not None and now < mapping.expires:
             subscription.overdue_at = mapping.expires
             subscription.trial_began_at = NEVER
@@ -157,24 +196,85 @@ class Subscriptions:
         if server is None or mapping.confirmed is None:
             delay_s = self._on_unconfirmed(subscription)
         else:
-            # A peer can cause notifications at will. They must not put off a refresh that is
-            # needed, so only a subscription that has gained a server or is complete starts anew.
-            if server not in subscription.servers or len(subscription.servers) >= WANTED_SERVERS:
-                subscription.asked.clear()
-                self._timers.cancel(self._refresh, mapping.key)
+            is_new_server = server not in subscription.servers
             # Not ``now``: a tunnel ignores a message with an older Map-Version. The caller then
             # passes the mapping that the tunnel already had, which that message has not confirmed.
             subscription.confirmed_at = mapping.confirmed
             subscription.confirm_by = self._end_of_rights(mapping.key, mapping.confirmed)
-            delay_s = self._on_confirmed(subscription, server)
+            self._on_confirmed(subscription, server)
+            # A peer can cause notifications at will. They must not put off a refresh that is
+            # needed, so only a subscription that has gained a server or is complete starts anew.
+            is_complete = not self._needs_other_server(subscription)
+            if is_new_server or is_complete:
+                subscription.asked.clear()
+                self._timers.cancel(self._refresh, mapping.key)
+            factor: int = 2 ** min(subscription.refresh_count, MAX_DOUBLINGS)
+            second_s = SECOND_SERVER_MARGIN * self._settings.staleness_s * factor
+            delay_s = NEVER if is_complete else second_s
         delay_s = max(delay_s, self._round_s())
-        refresh_at = min(now + delay_s, subscription.expires, subscription.confirm_by)
-        self._refresh_by(refresh_at, mapping.key)
+        self._refresh_by(min(now + delay_s, mapping.expires, subscription.confirm_by), mapping.key)
 
     def unsubscribe(self, key: PublicKey) -> None:
-        """Stop refreshing a peer's mapping. The servers' subscriptions expire by themselves."""
-        self._by_key.pop(key, None)
+        """Stop refreshing a peer's mapping. The next checks end the servers' subscriptions."""
+        if subscription := self._by_key.pop(key, None):
+            self._unindex(subscription)
         self._timers.cancel(self._refresh, key)
+
+    def _unindex(self, subscription: Subscription) -> None:
+        if self._by_peer_id.get(subscription.mapping.peer_id) is subscription:
+            del self._by_peer_id[subscription.mapping.peer_id]
+
+    def on_checked(self, now: float, checked: Checked) -> list[Mapping]:
+        """Refresh the mappings that a check has found outdated, and return the current ones.
+
+        The caller passes each of them to ``extend``, if its tunnel still has that very mapping.
+        """
+        self._lookups.on_authority(checked.asked_at)
+        self._on_list_checked(now, checked)
+        current = []
+        outdated = []
+        for peer_id, stamp in checked.stamps.items():
+            subscription = self._by_peer_id.get(peer_id)
+            if subscription is None:
+                continue
+            mapping = subscription.mapping
+            if stamp:
+                subscription.servers.add(checked.server)
+            if mapping.confirmed is None or mapping.confirmed > checked.asked_at:
+                continue  # It is being refreshed anyway, or may be newer than the answer.
+            if not stamp or stamp != subscription.stamp:
+                # The peer must not keep what it has lost by suppressing the replies about it.
+                subscription.overdue_at = min(subscription.overdue_at, now)
+                outdated.append(mapping.key)
+            elif subscription.view != self._records.view_of(mapping):
+                outdated.append(mapping.key)
+            elif subscription.is_as_stamped:
+                current.append(mapping)
+        self.refresh(now, outdated)
+        return current
+
+    def _on_list_checked(self, now: float, checked: Checked) -> None:
+        subscription = self._by_key[SERVER_LIST]
+        subscription.servers.add(checked.server)
+        if checked.servers_stamp != self._servers.list_stamp:
+            self.refresh(now, [SERVER_LIST])
+        elif checked.servers_stamp and subscription.mapping.confirmed is not None:
+            self.extend(now, checked, subscription.mapping)
+
+    def extend(
+        self, now: float, checked: Checked, mapping: Mapping, *, is_up: bool = False
+    ) -> Mapping:
+        """Return a current mapping with the times of the check that has confirmed it."""
+        assert mapping.confirmed is not None
+        gained_s = max(0.0, checked.asked_at - mapping.confirmed)
+        extended = replace(
+            mapping, confirmed=mapping.confirmed + gained_s, expires=mapping.expires + gained_s
+        )
+        subscription = self._by_key[mapping.key]
+        if is_up and now >= subscription.cached_at + self._settings.unconfirmed_s / CACHE_RENEWALS:
+            self._update_known_peer(now, subscription, extended)
+        self._schedule(now, checked.server, subscription, extended)
+        return extended
 
     def count_peers(self, server_count: int) -> int:
         """Return the number of peers with subscriptions at exactly this many map servers."""
@@ -191,30 +291,51 @@ class Subscriptions:
         return mapping is not None
 
     def on_servers_changed(self, now: float, lost: Server | None = None) -> None:
-        """Refresh mappings with too few subscriptions, after a server came up or was ``lost``."""
+        """Refresh the mappings that are in doubt, after a server came up or was ``lost``.
+
+        If a peer has no subscription left, one check renews them all.
+        """
+        rng = self._context.rng
+        has_orphan = False
         for key, subscription in self._by_key.items():
             if lost is not None:
-                subscription.servers.pop(lost, None)
-            if len(subscription.servers) >= WANTED_SERVERS and not subscription.is_tentative:
-                continue
-            spread_s = RELAXED_SPREAD_S if lost and subscription.servers else URGENT_SPREAD_S
-            spread_s = max(spread_s, self._round_s())
-            self._refresh_by(now + spread_s * self._context.rng.random(), key)
+                subscription.servers.discard(lost)
+            if self._is_in_doubt(now, subscription):
+                self._refresh_by(now + max(SPREAD_S, self._round_s()) * rng.random(), key)
+            elif key != SERVER_LIST and not subscription.servers:
+                has_orphan = True
+        if has_orphan and not self._timers.is_set(self._check_orphans):
+            self._timers.call_at(now + SPREAD_S * rng.random(), self._check_orphans)
 
-    def void(self, now: float, keys: Iterable[PublicKey]) -> None:
-        """Treat the subscriptions to these peers as lost, and look them up again, rate-limited.
+    def _check_orphans(self, now: float) -> None:
+        if not all(subscription.servers for subscription in self._by_peer_id.values()):
+            for server in self._servers.responsive(now)[:1]:
+                self._checks.ensure(now, server)
 
-        This follows our own address change, when a peer that has moved too can be found only
-        through a map server.
-        """
-        refresh_at = now + MOVE_DELAY_S
-        for key in keys:
-            subscription = self._by_key.get(key)
-            if subscription is not None:
-                subscription.servers.clear()
-                subscription.asked.clear()
-                self._refresh_by(refresh_at, key)
-                refresh_at += 1 / self._settings.refreshes_per_s
+    def on_server_returned(self, now: float, returned: ServerReturned) -> None:
+        """Check at a server that can be reached again, or for the first time."""
+        # The answer to a check may have shown the return, so the events that follow it come first.
+        self._timers.call_at(now, self._check_if_lacking, returned)
+
+    def _check_if_lacking(self, now: float, returned: ServerReturned) -> None:
+        server = returned.server
+        # A host that starts looks the list of servers up at all of them, and so needs no check.
+        is_starting = returned.is_new and not server.unresponsive
+        subscriptions = self._by_peer_id if is_starting else self._by_key
+        if any(server not in each.servers for each in subscriptions.values()):
+            self._checks.ensure(now, server)
+
+    def on_move(self, now: float) -> None:
+        """Check at all servers after our own address has changed, in case a peer's has too."""
+        if self._by_peer_id:
+            self._timers.call_at(now + MOVE_DELAY_S, self._checks.check_all)
+
+    def refresh(self, now: float, keys: Iterable[PublicKey]) -> None:
+        """Look these peers up again, rate-limited, because their mappings are outdated."""
+        for position, key in enumerate(filter(self._by_key.__contains__, keys)):
+            subscription = self._by_key[key]
+            subscription.is_outdated = True
+            self._refresh_by(now + position / self._settings.refreshes_per_s, key)
 
     def _update_known_peer(self, now: float, subscription: Subscription, mapping: Mapping) -> None:
         # Adding a known peer copies the list, and a peer can cause hundreds of notifications a
@@ -239,16 +360,24 @@ class Subscriptions:
             return 0.0
         return backoff(UNCONFIRMED_RETRY_S, RETRY_S, retries - 1, self._context.rng)
 
-    def _on_confirmed(self, subscription: Subscription, server: Server) -> float:
-        """Record a server's subscription, and return the delay until the next server is asked."""
+    def _on_confirmed(self, subscription: Subscription, server: Server) -> None:
+        """Record a server's subscription, which may also confirm tentative grants."""
         subscription.unconfirmed_count = 0
-        subscription.servers[server] = subscription.mapping.expires
+        subscription.servers.add(server)
         if subscription.confirmed_at >= subscription.tentative_since + self._settings.staleness_s:
             subscription.tentative_since = NEVER
-        if len(subscription.servers) >= WANTED_SERVERS and not subscription.is_tentative:
-            return NEVER
-        factor: int = 2 ** min(subscription.refresh_count, MAX_DOUBLINGS)
-        return SECOND_SERVER_MARGIN * self._settings.staleness_s * factor
+
+    def _needs_other_server(self, subscription: Subscription) -> bool:
+        """Return whether a confirmed mapping cannot wait for the check at another server."""
+        if subscription.is_tentative:
+            return True
+        mapping = subscription.mapping
+        is_urgent = mapping.key != SERVER_LIST and (self._is_router or _is_router(mapping))
+        return is_urgent and len(subscription.servers) < ROUTER_SERVERS
+
+    def _is_in_doubt(self, now: float, subscription: Subscription) -> bool:
+        """Return whether a mapping waits for a refresh."""
+        return subscription.is_stale(now) or self._needs_other_server(subscription)
 
     def _end_of_rights(self, key: PublicKey, confirmed_at: float) -> float:
         """Return the time at which a mapping reaches the maximum age without a quorum, or NEVER."""
@@ -289,12 +418,6 @@ class Subscriptions:
             self._context.events.append(MappingExpired(key))
             return
         mapping = subscription.mapping
-        is_expired = mapping.expires <= now
-        if is_expired:
-            subscription.servers.clear()
-        subscription.servers = {
-            each: end for each, end in subscription.servers.items() if now < end
-        }
         is_overdue = key != SERVER_LIST and subscription.overdue_at <= now
         if is_overdue and not self._lookups.is_full():
             subscription.trial_began_at = min(subscription.trial_began_at, now)
@@ -306,8 +429,8 @@ class Subscriptions:
             if self._lookups.start_refresh(now, _prefix_to_refresh(now, mapping), server):
                 self._context.counters["mapping_refreshed"] += 1
                 subscription.asked[server] = subscription.refresh_count + 1
-                self._servers.pass_turn(server)
-        next_at = now + RETRY_S if candidates or is_expired else subscription.expires
+        is_waiting = candidates or subscription.is_outdated or mapping.expires <= now
+        next_at = now + RETRY_S if is_waiting else mapping.expires
         self._refresh_by(min(next_at, subscription.confirm_by), key)
 
     def _end_trial(self, now: float, subscription: Subscription) -> None:
@@ -331,13 +454,20 @@ class Subscriptions:
 
     def _candidates(self, now: float, subscription: Subscription) -> list[Server]:
         """Return the servers at which a mapping should be looked up again, the best first."""
-        servers = self._servers.in_turn(now)
-        if subscription.mapping.confirmed is None:
+        servers = self._servers.responsive(now)
+        if subscription.is_stale(now):
             return servers  # Any of them may confirm the mapping.
         others = [server for server in servers if server not in subscription.servers]
-        if others and len(subscription.servers) < WANTED_SERVERS:
-            return others
-        return servers if subscription.is_tentative else []
+        if subscription.is_tentative:
+            return others or servers
+        return others if self._needs_other_server(subscription) else []
+
+
+def _is_router(mapping: Mapping) -> bool:
+    """Return whether a peer has more than a host's addresses: a network, or those of a group."""
+    versions = {prefix.version for prefix in mapping.prefixes}
+    has_network = any(prefix.prefixlen < prefix.max_prefixlen for prefix in mapping.prefixes)
+    return mapping.is_exit or has_network or len(versions) < len(mapping.prefixes)
 
 
 def _prefix_to_refresh(now: float, mapping: Mapping) -> IPNetwork:

@@ -255,6 +255,10 @@ class Tunnel:
             kind=self.protection.kind if self.phase is Phase.UP else None,
         )
 
+    def awaits_peer(self) -> bool:
+        """Return whether the tunnel is being set up, and the peer's agent has sent nothing yet."""
+        return self.phase is Phase.PENDING and self.heard_at < self.since
+
     def is_silent(self, now: float) -> bool:
         """Return whether the tunnel is up, but data has had no reply for ``quiet_s``."""
         silence_s = now - self.session.unanswered_since

@@ -32,7 +32,7 @@ class NotificationView(TypedDict):
 
     server: str
     age_s: float
-    state: str  # acknowledged | pending | timed_out
+    state: str  # sent; or, if an acknowledgement is missing: pending | timed_out
 
 
 class ContactView(TypedDict):

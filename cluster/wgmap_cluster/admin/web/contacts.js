@@ -17,7 +17,8 @@ const NEW_S = 15;
 const SIZE = 640;
 const RADIUS = 190; // The margin outside the circle is for the labels.
 
-const STATES = { acknowledged: ["acknowledged", "good"], pending: ["not acknowledged yet", "warn"], timed_out: ["timed out", "bad"] };
+const FAULTS = { pending: ["not acknowledged yet", "warn"], timed_out: ["timed out", "bad"] };
+const describeState = (state) => FAULTS[state] ?? ["sent", "good"];
 
 export class Contacts {
   constructor(open) {
@@ -46,7 +47,7 @@ export class Contacts {
       ["Notified about", (contact) => contact.notified_about, "line"],
       ["When", (contact) => ago(contact.notifications[0].age_s), "short"],
       ["By server", (contact) => contact.notifications.map((notification) => notification.server).join(", ")],
-      ["State", (contact) => chip(...STATES[contact.notifications[0].state]), "bare"],
+      ["State", (contact) => chip(...describeState(contact.notifications[0].state)), "bare"],
     ];
     this.table = tableOf(this.columns, this.body);
     walked(this.input, this.table, this.body);
@@ -189,6 +190,6 @@ function edge(pair, from, to) {
   const path = `M${from.x.toFixed(1)} ${from.y.toFixed(1)}Q${middle} ${middle} ${to.x.toFixed(1)} ${to.y.toFixed(1)}`;
   const kind = `edge ${pair.state} ${pair.age_s < NEW_S ? "new" : ""}`;
   const names = [pair.first, pair.second].map((key) => nodePeer(key).name);
-  const caption = `${names.join(" and ")}, ${ago(pair.age_s)}, ${STATES[pair.state][0]}`;
+  const caption = `${names.join(" and ")}, ${ago(pair.age_s)}, ${describeState(pair.state)[0]}`;
   return draw("path", { class: kind, d: path, "data-pair": names.join(" ") }, draw("title", {}, caption));
 }

@@ -53,7 +53,7 @@ def cluster(state: str = "follower", **of_ms5: Any) -> ClusterFacts:
         (cluster(applied=7, authoritative=False), "its data is out of date (entry 7 of 90)"),
         (cluster(fsync_s=0.2), "all 5 servers answer authoritatively"),
         (cluster(fsync_s=0.6, authoritative=False), "ms5 has a slow disk (an fsync takes 0.6 s)"),
-        (cluster(evicts_subscriptions=True), "ms5 has a full subscription table"),
+        (cluster(refuses_subscriptions=True), "ms5 has a full subscription table"),
         (cluster(silent_responders=("responder-2",)), "all tenants: no sign of responder-2"),
         (cluster(release="9"), "different versions"),
         (cluster()._replace(restoring=True), "a backup is being restored"),
