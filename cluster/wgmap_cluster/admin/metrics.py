@@ -66,7 +66,10 @@ RESPONDER = (
     MetricSpec("feed.dropped", "Messages to the replica that could not be sent."),
     MetricSpec("peer_notification.timed_out", "Peer notifications that were never acknowledged."),
     MetricSpec("names.received", "DNS queries for names of peers that were answered."),
-    MetricSpec("probe.answered", "Probes of agents that ask for their outside port, answered."),
+    MetricSpec(
+        "probe.answered",
+        "NAT probes answered. A probe that only confirms a known endpoint is dropped uncounted.",
+    ),
     MetricSpec(
         "probe.limited", "Probes not answered: over 500 a second from one source, or 50,000."
     ),

@@ -1,6 +1,7 @@
 """Answers NAT probes: tells an agent from which public address and port its probe arrived.
 
-The answer carries a cookie, with which the agent can register that endpoint (``cookies``).
+The answer carries a cookie, with which the agent can register that endpoint (``cookies``). A
+quiet probe from the source that it expects is neither answered nor counted.
 
 Probes arrive on the control interface's UDP port, which WireGuard owns, so they are read from raw
 sockets (``wgmap.net.rawport``). ``wgmap.protocol.nat_probe`` defines the messages. Searches for the
@@ -66,6 +67,8 @@ class Reflector:
                     rawport.answer(sock, received, self._port, answer)
 
     def _answer(self, sock: socket.socket, probe: Received) -> None:
+        if nat_probe.is_unchanged(probe.data, probe.source):
+            return  # Over IPv4, the socket's filter drops these (``supervisor.probe_filter``).
         unix_time = int(time.clock_gettime(time.CLOCK_REALTIME))
         answer = nat_probe.answer(self._mac_key, probe.data, probe.source, unix_time, self._issue)
         if answer is None:  # A sender that does not know our key must not use up the limits.

@@ -15,7 +15,7 @@ from wgmap.net.buffers import set_send_buffer
 from wgmap.net.errors import NetworkError, named_errors
 from wgmap.net.iproute import ChangeListener, Network
 from wgmap.net.rawport import open_raw
-from wgmap.net.socket_filter import bind_to_interface
+from wgmap.net.socket_filter import ACCEPT, bind_to_interface
 from wgmap.net.udp import open_socket
 from wgmap.protocol import nat_probe, search
 from wgmap.protocol.dns import DNS_PORT
@@ -30,6 +30,7 @@ from wgmap_cluster.interfaces.setup import (
     interface_index,
     run_with_interface,
 )
+from wgmap_cluster.supervisor.probe_filter import DROP_UNCHANGED
 
 # A check of the interface costs 15 ms, so it is rare unless the kernel reports a change.
 MIN_CHECK_INTERVAL_S = 3.0
@@ -82,9 +83,9 @@ def open_probe_sockets(control: TunnelSpec) -> list[socket.socket]:
     There is one for each address family that the host supports. Raises NetworkError.
     """
     sockets: list[socket.socket] = []
-    for family in (socket.AF_INET, socket.AF_INET6):
+    for family, then in ((socket.AF_INET, DROP_UNCHANGED), (socket.AF_INET6, ACCEPT)):
         try:
-            sockets.append(open_raw(family, control.port, RAW_TYPES, PROBE_BUFFER_BYTES))
+            sockets.append(open_raw(family, control.port, RAW_TYPES, PROBE_BUFFER_BYTES, then))
         except OSError as error:
             if error.errno != errno.EAFNOSUPPORT:
                 raise NetworkError("raw socket for probes", error.errno or errno.EIO) from error

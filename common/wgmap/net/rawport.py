@@ -16,7 +16,12 @@ from wgmap.checksum import transport_checksum
 from wgmap.net.buffers import set_receive_buffer
 from wgmap.net.received import Received
 from wgmap.net.socket_filter import (
+    ACCEPT,
+    COPY_TO_X,
     IF_EQUAL,
+    IF_EQUAL_TO_X,
+    LOAD_BYTE_AT_X,
+    LOAD_HALF_WORD_AT_X,
     RETURN,
     Instruction,
     Label,
@@ -32,39 +37,44 @@ _IPV6_HEADER = struct.Struct("!B3xHBB16s16s")  # RFC 8200, section 3
 _IPV4_START = 0x45  # the version, and a header of five words
 _IPV6_START = 0x60
 _HOP_LIMIT = 64
+UDP_HEADER_BYTES = _UDP_HEADER.size
+UDP_SOURCE_PORT_OFFSET = 0
 _UDP_DESTINATION_PORT_OFFSET = 2
 _UDP_LENGTH_OFFSET = 4
 _UDP_CHECKSUM_OFFSET = 6
-_IPV4_SOURCE = slice(12, 16)  # in the IPv4 header (RFC 791, section 3.1)
+IPV4_SOURCE_OFFSET = 12  # in the IPv4 header (RFC 791, section 3.1)
+_IPV4_SOURCE = slice(IPV4_SOURCE_OFFSET, IPV4_SOURCE_OFFSET + 4)
 _IPV4_DESTINATION = slice(16, 20)
 _IPV4_IHL_MASK = 0x0F  # the header's length in words of 4 bytes
 _IP_PKTINFO = 8
 _ANCILLARY_BYTES = 64  # enough for an IPV6_PKTINFO
+LOAD_IPV4_HEADER_LENGTH = Instruction(0xB1, 0)  # BPF_LDX | BPF_B | BPF_MSH: into the register X
 # These BPF instructions load the offset of the UDP header into the register X. An IPv4 raw socket
 # receives the IP header too, and an IPv6 raw socket does not.
 _LOAD_UDP_OFFSET = {
-    socket.AF_INET: Instruction(0xB1, 0),  # BPF_LDX | BPF_B | BPF_MSH
+    socket.AF_INET: LOAD_IPV4_HEADER_LENGTH,
     socket.AF_INET6: Instruction(0x01, 0),  # BPF_LDX | BPF_IMM
 }
-_LOAD_HALF = 0x48  # BPF_LD | BPF_H | BPF_IND: relative to X
-_LOAD_BYTE = 0x50  # BPF_LD | BPF_B | BPF_IND
 _LOAD_PACKET_LENGTH = 0x80  # BPF_LD | BPF_W | BPF_LEN
 _ADD_X = 0x0C  # BPF_ALU | BPF_ADD | BPF_X
-_COPY_TO_X = 0x07  # BPF_MISC | BPF_TAX
-_IF_EQUAL_TO_X = 0x1D  # BPF_JMP | BPF_JEQ | BPF_X
 
 
 def open_raw(
-    family: socket.AddressFamily, port: int, types: Collection[int], receive_buffer: int
+    family: socket.AddressFamily,
+    port: int,
+    types: Collection[int],
+    receive_buffer: int,
+    then: Program = ACCEPT,
 ) -> socket.socket:
     """Open a non-blocking socket for the messages to a port whose first byte is in ``types``.
 
-    ``receive_buffer`` is in bytes. Raises OSError, with EAFNOSUPPORT if the host has no IPv6.
+    ``receive_buffer`` is in bytes. The BPF program ``then`` filters those messages further.
+    Raises OSError, with EAFNOSUPPORT if the host has no IPv6.
     """
     sock = socket.socket(family, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.IPPROTO_UDP)
     try:
         _discard_unfiltered(sock)
-        attach_filter(sock, _build_filter(family, port, types))
+        attach_filter(sock, _build_filter(family, port, types, then))
         set_receive_buffer(sock, receive_buffer)
         if family == socket.AF_INET6:
             # IPv6 requires a UDP checksum, and the kernel fills it in.
@@ -80,8 +90,8 @@ def open_on_interface(interface: str, port: int, receive_buffer: int) -> socket.
     """Open a raw socket for all IPv6 UDP datagrams to a port on one interface. Raises OSError."""
     program: Program = [
         _LOAD_UDP_OFFSET[socket.AF_INET6],
-        Instruction(_LOAD_BYTE, _UDP_HEADER.size),  # This refuses a packet that has no message.
-        Instruction(_LOAD_HALF, _UDP_DESTINATION_PORT_OFFSET),
+        Instruction(LOAD_BYTE_AT_X, _UDP_HEADER.size),  # This refuses a packet that has no message.
+        Instruction(LOAD_HALF_WORD_AT_X, _UDP_DESTINATION_PORT_OFFSET),
         Instruction(IF_EQUAL, port, if_false="drop"),
         Instruction(RETURN, _MAX_DATAGRAM),
         Label("drop"),
@@ -104,29 +114,31 @@ def _discard_unfiltered(sock: socket.socket) -> None:
             sock.recv(1)
 
 
-def _build_filter(family: socket.AddressFamily, port: int, types: Collection[int]) -> Program:
-    """Return a BPF program that accepts UDP datagrams to a port whose first byte is in ``types``.
+def _build_filter(
+    family: socket.AddressFamily, port: int, types: Collection[int], then: Program
+) -> Program:
+    """Return a BPF program that passes a port's messages of the given ``types`` to ``then``.
 
     The UDP length field must be correct too. A raw socket gets the whole packet whatever that field
     says, so a false value would evade a firewall's limit on the length.
     """
     return [
         _LOAD_UDP_OFFSET[family],
-        Instruction(_LOAD_HALF, _UDP_DESTINATION_PORT_OFFSET),
+        Instruction(LOAD_HALF_WORD_AT_X, _UDP_DESTINATION_PORT_OFFSET),
         Instruction(IF_EQUAL, port, if_false="not ours"),
-        Instruction(_LOAD_BYTE, _UDP_HEADER.size),
+        Instruction(LOAD_BYTE_AT_X, _UDP_HEADER.size),
         *(Instruction(IF_EQUAL, kind, if_true="check length") for kind in types),
         Label("not ours"),
         Instruction(RETURN, 0),
         Label("check length"),
-        Instruction(_LOAD_HALF, _UDP_LENGTH_OFFSET),
+        Instruction(LOAD_HALF_WORD_AT_X, _UDP_LENGTH_OFFSET),
         Instruction(_ADD_X),
-        Instruction(_COPY_TO_X),
+        Instruction(COPY_TO_X),
         Instruction(_LOAD_PACKET_LENGTH),
-        Instruction(_IF_EQUAL_TO_X, if_true="accept"),
+        Instruction(IF_EQUAL_TO_X, if_true="accept"),
         Instruction(RETURN, 0),
         Label("accept"),
-        Instruction(RETURN, _MAX_DATAGRAM),
+        *then,
     ]
 
 

@@ -5,11 +5,11 @@ the source that the server saw. WireGuard owns both ports, and drops these messa
 
     0                   1                   2                   3
     0 1 2 3 4 5 6 7 8 9 0 1 2 3 4 5 6 7 8 9 0 1 2 3 4 5 6 7 8 9 0 1
-   +---------------+-----------------------------------------------+
-   |     0xE3      |                       0                       |  probe, 48 bytes
-   +---------------+-----------------------------------------------+
+   +---------------+---------------+-------------------------------+
+   |     0xE3      |       0       | Expected port, inverted, or 0 |  probe, 48 bytes
+   +---------------+---------------+-------------------------------+
    |                        Nonce (96 bits)                        |  see ``peer_nonce``
-   |    0 (128 bits): padding, so that the answer is no longer     |
+   |          Expected address, inverted, or 0 (128 bits)          |  as in the answer
    |                         MAC (128 bits)                        |  of all preceding bytes
    +---------------------------------------------------------------+
 
@@ -22,8 +22,11 @@ the source that the server saw. WireGuard owns both ports, and drops these messa
    |                       Cookie (64 bits)                        |  opaque
    +---------------------------------------------------------------+
 
-Port and address are inverted because some NATs rewrite their own address wherever it appears in a
-packet. As with WireGuard's mac1, a sender that does not know the server's public key is ignored.
+A *quiet* probe names the source that the agent expects it to have, and needs an answer only if it
+has another one (``is_unchanged``). An answer is never longer than its probe.
+
+Ports and addresses are inverted because some NATs rewrite their own address wherever it appears in
+a packet. As with WireGuard's mac1, a sender that does not know the server's public key is ignored.
 
 To register the endpoint, the agent echoes the cookie to the same server as a ``Proof``, in the
 Authentication Data of its Map-Register. A proof has 34 bytes: the address (16, IPv4 as above, but
@@ -46,9 +49,12 @@ NONCE_BYTES = 12
 SALT_BYTES = 8
 COOKIE_BYTES = 8
 PROBE_BYTES = 48
+EXPECTED_PORT_OFFSET = 2  # in a probe
+EXPECTED_ADDRESS_OFFSET = 16
 MAX_PROOFS = 8  # in one Map-Register; a mapping has no more endpoints
 _LABEL = b"wgmap probe"
 _MAC_BYTES = 16
+_PROBE_HEAD = struct.Struct(f"!BxH{NONCE_BYTES}s16s")  # all that precedes the MAC
 _ANSWER = struct.Struct(f"!BxH{NONCE_BYTES}s16sQ{COOKIE_BYTES}s")
 _PROOF = struct.Struct(f"!16sH{SALT_BYTES}s{COOKIE_BYTES}s")
 _NONCE = slice(4, 4 + NONCE_BYTES)
@@ -86,10 +92,25 @@ def peer_nonce(control_address: bytes, salt: bytes) -> bytes:
     return blake2s(control_address + salt, digest_size=NONCE_BYTES).digest()
 
 
-def probe(key: bytes, nonce: bytes) -> bytes:
-    """Encode a probe. ``key`` is from ``mac_key``; ``nonce`` is NONCE_BYTES unpredictable bytes."""
-    head = bytes((PROBE, 0, 0, 0)) + nonce + bytes(16)
+def probe(key: bytes, nonce: bytes, expected: Endpoint | None = None) -> bytes:
+    """Encode a probe, which is a quiet one if it has an ``expected`` source.
+
+    ``key`` is from ``mac_key``; ``nonce`` is NONCE_BYTES unpredictable bytes.
+    """
+    port, address = (0, bytes(16)) if expected is None else _invert(expected)
+    head = _PROBE_HEAD.pack(PROBE, port, nonce, address)
     return head + _mac(key, head)
+
+
+def is_unchanged(data: bytes, source: Endpoint) -> bool:
+    """Return whether a message is a quiet probe from the source that it expects.
+
+    A server drops such a probe. Its MAC is not verified, since a false one leads to the same.
+    """
+    if len(data) != PROBE_BYTES:
+        return False
+    kind, port, _, address = _PROBE_HEAD.unpack_from(data)
+    return kind == PROBE and (port, address) == _invert(source)
 
 
 def answer(
@@ -108,9 +129,9 @@ def answer(
     if not hmac.compare_digest(_mac(key, data[:-_MAC_BYTES]), data[-_MAC_BYTES:]):
         return None
     nonce = nonce_of(data)
-    inverted = (_to_ipv6(source.address) ^ _ADDRESS_MASK).to_bytes(16)
+    port, address = _invert(source)
     cookie = issue_cookie(nonce, source)
-    return _ANSWER.pack(ANSWER, source.port ^ _PORT_MASK, nonce, inverted, time, cookie)
+    return _ANSWER.pack(ANSWER, port, nonce, address, time, cookie)
 
 
 def nonce_of(data: bytes) -> bytes:
@@ -148,6 +169,11 @@ def decode_proofs(data: bytes) -> list[Proof]:
         Proof(Endpoint(_from_ipv6(int.from_bytes(address)), port), salt, cookie)
         for address, port, salt, cookie in _PROOF.iter_unpack(data)
     ]
+
+
+def _invert(endpoint: Endpoint) -> tuple[int, bytes]:
+    """Return an endpoint's port and packed address as probes and answers carry them."""
+    return endpoint.port ^ _PORT_MASK, (_to_ipv6(endpoint.address) ^ _ADDRESS_MASK).to_bytes(16)
 
 
 def _to_ipv6(address: IPAddress) -> int:

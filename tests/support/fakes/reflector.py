@@ -13,7 +13,9 @@ def reflect(
     now: float = 0.0,
     cookies: Cookies | None = None,
 ) -> bytes:
-    """Return the answer of the server with this control key, or b"" if the probe is not for it."""
+    """Return the answer of the server with this control key, or b"" if it would send none."""
+    if nat_probe.is_unchanged(probe, seen):
+        return b""
     issuer = cookies or Cookies(server)
 
     def issue(nonce: bytes, source: Endpoint) -> bytes:

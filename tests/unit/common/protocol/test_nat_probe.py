@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from wgmap.addresses import Endpoint
 from wgmap.protocol import nat_probe
-from wgmap.protocol.nat_probe import Proof, Reflection, mac_key, probe, read
+from wgmap.protocol.nat_probe import Proof, Reflection, is_unchanged, mac_key, probe, read
 from wgmap.wg.keys import PublicKey
 
 SERVER = PublicKey(bytes(range(32)))
@@ -47,6 +47,43 @@ def test_probe_and_answer_match_the_documented_wire_format() -> None:
         reply.hex() == f"e400{0xFFFF ^ 40001:04x}{NONCE.hex()}{seen}0000000000000001{COOKIE.hex()}"
     )
     assert len(reply) <= len(data), "nobody can make more of what he sends"
+
+
+def test_a_quiet_probe_matches_the_documented_wire_format() -> None:
+    data = probe(KEY, NONCE, SEEN)
+    expected = "ffffffffffffffffffff0000" + "39cc9bf8"
+    assert data[:32].hex() == f"e300{0xFFFF ^ 40001:04x}{NONCE.hex()}{expected}"
+    assert len(data) == nat_probe.PROBE_BYTES
+
+
+@given(endpoints)
+def test_only_a_quiet_probe_from_its_expected_source_is_unchanged(source: Endpoint) -> None:
+    quiet = probe(KEY, NONCE, source)
+    other_address = type(source.address)(int(source.address) ^ 1)
+    assert is_unchanged(quiet, source)
+    assert not is_unchanged(quiet, Endpoint(other_address, source.port))
+    assert not is_unchanged(quiet, Endpoint(source.address, source.port ^ 1))
+    assert not is_unchanged(probe(KEY, NONCE), Endpoint(SEEN.address, source.port))
+
+
+def test_a_message_of_another_type_or_length_is_not_an_unchanged_probe() -> None:
+    quiet = probe(KEY, NONCE, SEEN)
+    for data in (bytes((nat_probe.ANSWER,)) + quiet[1:], quiet[:20], quiet + b"\0"):
+        assert not is_unchanged(data, SEEN)
+
+
+def test_a_quiet_probe_gets_the_same_answer_as_any_other() -> None:
+    """The answer and its cookie name the real source, whatever the probe expects."""
+    claimed = Endpoint.parse("203.0.113.9:53")
+    proved: list[Endpoint] = []
+
+    def issue(_nonce: bytes, source: Endpoint) -> bytes:
+        proved.append(source)
+        return COOKIE
+
+    reply = nat_probe.answer(KEY, probe(KEY, NONCE, claimed), SEEN, 1, issue)
+    assert reply == answer(KEY, probe(KEY, NONCE), SEEN, 1)
+    assert proved == [SEEN]
 
 
 @pytest.mark.parametrize("at", range(48))

@@ -109,8 +109,8 @@ class Site:
         if probe.source == CAMPUS:
             seen = Endpoint(NAT, self.nat_ports.get(server.name, 40_000))
         cookies = self.responders[server.name].cookies
-        answer = reflect(server.control_key, probe.data, seen, self.now, cookies)
-        self.agent.discovery.on_answer(self.now, answer)
+        if answer := reflect(server.control_key, probe.data, seen, self.now, cookies):
+            self.agent.discovery.on_answer(self.now, answer)
         self.agent.dispatch(self.now)
 
 
