@@ -53,7 +53,7 @@ class Settings:
     first_retry_s: float = 0.4  # the same, while the round trip to the peer is unknown
     retry_max_s: float = 5.0  # the longest wait for a handshake
     consent_timeout_s: float = 5.0  # If the peer's agent is silent for so long, we reset alone.
-    pause_s: float = 1.5  # Behind a NAT, so long without incoming data makes us check the NAT.
+    pause_s: float = 1.5  # Behind a NAT, so long without incoming data causes quiet NAT probes.
     quiet_s: float = 3.0  # So long without a reply to data causes a lookup, but no reset.
     lost_s: float = 15.0  # WireGuard answers data within 10 s, so the session is lost by then.
     handshake_timeout_s: float = 90.0  # (config) WireGuard gives up then (REKEY_ATTEMPT_TIME).

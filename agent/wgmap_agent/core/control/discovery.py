@@ -12,8 +12,17 @@ state       meaning                              its timer
 ==========  ===================================  ==========================================
 PROBING     an answer is awaited                 probes all servers again, with backoff
 STABLE      no NAT is on the way                 is not set
-TRANSLATED  a NAT is on the way, and may forget  probes one server, and goes to PROBING
+TRANSLATED  a NAT is on the way, and may forget  sends a quiet probe, or goes to PROBING
 ==========  ===================================  ==========================================
+
+A *quiet* probe names the public endpoint, and is answered only if it arrives from another one. It
+goes to a *witness*: a server that has seen that endpoint. Its silence may also mean that the probe
+is lost, the witness dead or the link down, and three rules make up for that:
+
+- The witnesses take turns, and only those that answer in their control tunnels.
+- When a peer's data pauses, as it does if the NAT restarts, quiet probes are sent at once and then
+  with backoff. So a router that takes 10 s to redial is noticed by the one after about 15 s.
+- About IDLE_INTERVAL_S after an answer, or without such a witness, PROBING demands an answer.
 
 A NAT with endpoint-dependent mapping (RFC 4787, section 4.1) shows each server another port. So
 an address's endpoint changes only if a server sees something else than it saw before, and that
@@ -41,6 +50,7 @@ COOKIE_LIFETIME_S = 50.0  # Servers accept a cookie for at least 60 s.
 # The interval of probes that are hardly needed: behind a NAT that keeps the port, and so would
 # choose the same one again, and from an address that gets no answer while another one does.
 IDLE_INTERVAL_S = 300.0
+FIRST_QUIET_REPEAT_S = 1.0  # Most pauses are harmless, and each of them causes the repeats.
 DEFAULT_WEIGHT = 100
 
 
@@ -68,6 +78,9 @@ class OwnAddress:
     retries: int = 0
     probing_since: float = NEVER  # the start of the unanswered probes
     paused_until: float = -NEVER  # Until then it sends no probes, unless no server is heard.
+    quiet_until: float = -NEVER  # Until then its probes in TRANSLATED are quiet.
+    quiet_probes: int = 0  # since the last answer or pause of data; selects the next witness
+    data_paused_at: float | None = None  # the last pause of a peer's data since the last answer
     endpoint: Endpoint | None = None  # the public one; None until a server has answered
     observations: dict[Server, Observation] = field(default_factory=dict)
 
@@ -97,8 +110,8 @@ class Discovery:
         self._servers = servers
         self._timers = context.timers
         self._addresses: dict[IPAddress, OwnAddress] = {}  # the best first
-        # Unanswered probes. A retry has the same nonce, since on a slow link the first answer
-        # arrives after it.
+        # Unanswered probes, also quiet ones. A retry has the same nonce, since on a slow link the
+        # first answer arrives after it.
         self._salts: dict[ProbePath, bytes] = {}
         self._paths_by_nonce: dict[bytes, ProbePath] = {}
         self._moved_at = -NEVER
@@ -218,6 +231,14 @@ class Discovery:
         if self._attachment.outside is not None or not self.endpoints():
             self._timers.call_at(now, self._check_nat)  # once for all tunnels of an interface dump
 
+    def on_data_paused(self, now: float) -> None:
+        """Send the next probes now, because a peer's data has stopped: the NAT may have changed."""
+        for own in self._addresses.values():
+            if own.state is not AddressState.STABLE:
+                own.data_paused_at = now
+                own.quiet_probes = 0
+                self._timers.call_at(now, self._on_timer, own)
+
     def on_servers_changed(self, now: float) -> None:
         """Repeat unanswered NAT probes soon, because a server or its endpoint may be new."""
         for own in self._addresses.values():
@@ -275,14 +296,27 @@ class Discovery:
             self._timers.cancel(self._on_timer, own)
             return
         own.state = AddressState.TRANSLATED
-        interval_s = IDLE_INTERVAL_S if keeps_port else self._context.settings.keepalive_s or NEVER
-        self._timers.call_at(
-            now + interval_s * self._context.rng.uniform(0.8, 1.0), self._on_timer, own
-        )
+        own.quiet_until = now + IDLE_INTERVAL_S * self._context.rng.uniform(0.8, 1.0)
+        own.quiet_probes = 0
+        own.data_paused_at = None
+        self._schedule_probe(now, own)
+
+    def _schedule_probe(self, now: float, own: OwnAddress) -> None:
+        """Set the timer of an address in TRANSLATED."""
+        assert own.endpoint is not None, "a server has answered"
+        jitter = self._context.rng.uniform(0.8, 1.0)
+        if own.endpoint.port == self._identity.data_port:
+            due_at = own.quiet_until
+        else:
+            due_at = now + jitter * (self._context.settings.keepalive_s or NEVER)
+        if own.data_paused_at is not None:
+            backoff_s = min(FIRST_QUIET_REPEAT_S + now - own.data_paused_at, SELDOM_S)
+            due_at = min(due_at, now + jitter * backoff_s)
+        self._timers.call_at(due_at, self._on_timer, own)
 
     def _on_timer(self, now: float, own: OwnAddress) -> None:
         if own.state is AddressState.TRANSLATED:
-            self._start_probing(now, own, self._witness(now, own))
+            self._probe_translated(now, own)
             return
         own.retries += 1
         self._send_probes(now, own, self._servers.all)
@@ -290,19 +324,35 @@ class Discovery:
         wait_s = backoff(FIRST_RETRY_S, max_wait_s, own.retries, self._context.rng)
         self._timers.call_at(now + wait_s, self._on_timer, own)
 
-    def _witness(self, now: float, own: OwnAddress) -> list[Server]:
-        """Return the best server that observed an address's public endpoint, as a list."""
-        for server in self._servers.order(now):
-            observation = own.observations.get(server)
-            if observation is not None and observation.proof.endpoint == own.endpoint:
-                return [server]
-        return self._servers.all
+    def _probe_translated(self, now: float, own: OwnAddress) -> None:
+        """Send a quiet probe to the next witness, unless it is time to demand an answer."""
+        witnesses = [server for server in self._witnesses(now, own) if not server.unresponsive]
+        if now >= own.quiet_until or not witnesses:
+            self._ask_witness(now, own)
+            return
+        witness = witnesses[own.quiet_probes % len(witnesses)]
+        own.quiet_probes += 1
+        self._send_probes(now, own, [witness], expected=own.endpoint)
+        self._schedule_probe(now, own)
+
+    def _ask_witness(self, now: float, own: OwnAddress) -> None:
+        """Go to PROBING, and begin with the best witness, or with all servers if there is none."""
+        self._start_probing(now, own, self._witnesses(now, own)[:1] or self._servers.all)
+
+    def _witnesses(self, now: float, own: OwnAddress) -> list[Server]:
+        """Return the servers that observed an address's public endpoint, the best first."""
+        seen = {server: last.proof.endpoint for server, last in own.observations.items()}
+        return [
+            server
+            for server in self._servers.order(now)
+            if server in seen and seen[server] == own.endpoint
+        ]
 
     def _check_nat(self, now: float) -> None:
         self._context.effects.wake += self._servers.peers()  # The servers can't reach us either.
         for own in self._addresses.values():
             if own.state is not AddressState.STABLE:
-                self._start_probing(now, own, self._witness(now, own))
+                self._ask_witness(now, own)
 
     def _change_endpoint(self, now: float, own: OwnAddress, server: Server) -> None:
         """Adopt the public endpoint that a server has just observed; drop older observations."""
@@ -320,7 +370,14 @@ class Discovery:
         if self.endpoints() != previous and not self.is_discovering:
             self._finish(now)
 
-    def _send_probes(self, now: float, own: OwnAddress, servers: Iterable[Server]) -> None:
+    def _send_probes(
+        self,
+        now: float,
+        own: OwnAddress,
+        servers: Iterable[Server],
+        expected: Endpoint | None = None,
+    ) -> None:
+        """Probe the servers' endpoints from one address; quietly if a source is ``expected``."""
         if now < own.paused_until and not self._servers.is_alone:
             return
         for server in servers:
@@ -328,7 +385,8 @@ class Discovery:
             for destination in server.candidates:
                 if destination.address.version == own.address.version:
                     nonce = self._nonce_for(ProbePath(own, server, destination))
-                    probe = OutgoingProbe(own.address, destination, nat_probe.probe(key, nonce))
+                    data = nat_probe.probe(key, nonce, expected)
+                    probe = OutgoingProbe(own.address, destination, data)
                     self._context.replies.probes.append(probe)
 
     def _nonce_for(self, path: ProbePath) -> bytes:

@@ -86,6 +86,7 @@ class Action(StrEnum):
     REVALIDATE = auto()  # Ask the quorum for the peer's mapping; the peer is notified as well.
     WAKE = auto()  # Set the endpoint again and send a keepalive, from which the peer learns ours.
     CHECK_NAT = auto()  # Find out whether our own NAT has changed.
+    WATCH_NAT = auto()  # Let the servers tell us if it has; they stay silent otherwise.
 
 
 _SET_UP = (Phase.PENDING,)
@@ -105,7 +106,7 @@ TABLE: dict[Event, tuple[tuple[Phase | Action, ...], ...]] = {
     Event.KIND: ((), (Action.RESET,), (Action.RESET,), _RECONTACT),
     Event.QUIET: ((), (), (), (Action.REVALIDATE, Action.CHECK_NAT)),
     Event.LOST: ((), (), (), _RECONTACT),
-    Event.PAUSED: ((), (), (), (Action.WAKE, Action.CHECK_NAT)),
+    Event.PAUSED: ((), (), (), (Action.WAKE, Action.WATCH_NAT)),
     Event.EXPIRED: ((), (), (), (Phase.IDLE,)),
     Event.MOVED: ((), (), (), (Action.WAKE,)),
     Event.TIMEOUT: (_CLOSE, _CLOSE, (Action.RETRY,), ()),
