@@ -129,7 +129,7 @@ def test_a_router_that_is_down_at_the_pause_is_noticed_soon_after_its_return(
     """Behind a NAT that keeps the port, the next periodic probe is minutes away."""
     lab, home, peer = start("keep")
     receive_stream(lab, home, peer)
-    lab.network.faults.append(Fault("", source=home.name, count=ALWAYS))
+    lab.network.faults.append(Fault("probe", count=ALWAYS))  # Silent servers would cause probes.
     lab.run(outage_s)
     lab.network.faults.clear()
     restart_nat(home)
