@@ -70,7 +70,10 @@ RESPONDER = (
         "Peer notifications that asked for an acknowledgement, and got none.",
     ),
     MetricSpec("names.received", "DNS queries for names of peers that were answered."),
-    MetricSpec("probe.answered", "Probes of agents that ask for their outside port, answered."),
+    MetricSpec(
+        "probe.answered",
+        "NAT probes answered. A probe that only confirms a known endpoint is dropped uncounted.",
+    ),
     MetricSpec(
         "probe.limited", "Probes not answered: over 500 a second from one source, or 50,000."
     ),
