@@ -13,6 +13,7 @@ from functools import cache, lru_cache, partial
 from typing import NamedTuple
 
 from wgmap.addresses import IPNetwork, host_prefix, prefix_to_bytes, relay_address
+from wgmap.identifiers import PeerId
 from wgmap.lisp import codec
 from wgmap.lisp.messages import (
     BEGINS,
@@ -27,9 +28,10 @@ from wgmap.lisp.messages import (
     RequestRecord,
 )
 from wgmap.lisp.records import AfiList, write_node
-from wgmap.lisp.sync_token import TRACED, SyncToken
+from wgmap.lisp.sync_token import NOTHING_HELD, TRACED, UNKNOWN, SyncToken
 from wgmap.protocol import (
     assignments,
+    checks,
     devices,
     extension,
     holding,
@@ -192,6 +194,13 @@ def _site_query(_: Ends) -> bytes:
     return devices.encode(devices.SiteQuery())
 
 
+def _check(_: Ends) -> bytes:
+    """Build a full page of a check that never ends, with IDs that no peer has."""
+    peers = tuple(PeerId(int.from_bytes(os.urandom(8))) for _ in range(checks.PAGE_PEERS))
+    token = SyncToken(UNKNOWN, NOTHING_HELD).encode()
+    return checks.encode(checks.Check(next(_SERIALS), token, peers, is_last_page=False))
+
+
 def _join(_: Ends) -> bytes:
     return joining.encode(joining.Request(os.urandom(32), "x" * joining.MAX_HOST))
 
@@ -229,6 +238,7 @@ ATTACKS = (
     MessageAttack("contact with a router", _lookup, _REPLY, copies=2),
     MessageAttack("report", _report, assignments.MESSAGE),
     MessageAttack("claim of a group", _claim, holding.MESSAGE),
+    MessageAttack("check", _check, checks.MESSAGE, copies=2),
     MessageAttack("refresh", partial(_lookup, is_refresh=True), _REPLY, copies=2),
     MessageAttack("device query", _device_query, devices.MESSAGE),
     MessageAttack("encapsulated lookup", _encapsulated, _REPLY, copies=2),
