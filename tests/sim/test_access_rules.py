@@ -13,7 +13,6 @@ from support.sim.agents.host import DATA_PORT, TTL_MINUTES, Host
 from support.sim.agents.lab import Lab
 from wgmap.lisp.codec import encode
 from wgmap.lisp.messages import NOTIFIES, Eid, Locator, MapRegister, Record
-from wgmap_agent.core.control.subscriptions import RELAXED_SPREAD_S
 from wgmap_agent.core.packet import Header
 from wgmap_agent.core.settings import Settings
 from wgmap_agent.core.types import Kind
@@ -144,10 +143,10 @@ def test_a_right_ends_although_its_subscription_was_refused(
     monkeypatch.setattr(notifier, "MAX_SUBSCRIPTIONS_PER_AGENT", 0)
     lab, web, db = connected(delay)
     apply(lab, NARROW)
-    lab.run(RELAXED_SPREAD_S + IN_FORCE_S)
+    lab.run(IN_FORCE_S)
     assert grants(db, web) == "tcp/5432"
     lab.set_peer(web, tags=())
-    lab.run(RELAXED_SPREAD_S + IN_FORCE_S)
+    lab.run(IN_FORCE_S)
     assert not db.data.peers
 
 

@@ -371,7 +371,7 @@ def test_an_agent_subscribes_at_the_two_servers_that_have_a_quorum(cut_off: int)
     fleet.lab.servers[cut_off].cut_off()
     before = fleet.hosts[1].counter("mapping_refreshed")
     assert fleet.is_answered(fleet.hosts[1], fleet.hosts[2].eid)
-    fleet.wait(60.0)
+    fleet.wait(310.0)
     counters = fleet.hosts[1].status().counters
     assert counters["now.peers_subscriptions_0"] == counters["now.peers_subscriptions_1"] == 0
     assert counters["mapping_refreshed"] - before <= 4

@@ -8,7 +8,8 @@ from support.sim.agents.lab import DELAYS, Lab, start_lab
 from support.sim.agents.network import ALWAYS, Fault
 from wgmap.identifiers import DEFAULT_TENANT
 from wgmap_agent.core.settings import Settings
-from wgmap_cluster.responder.unconfirmed import OVERDUE_S, RENEWED_S
+from wgmap_cluster.responder.subscriptions import STOPPED_S
+from wgmap_cluster.responder.unconfirmed import OVERDUE_S
 from wgmap_cluster.state import commands
 from wgmap_cluster.stream.messages import UnconfirmedQuery
 
@@ -83,7 +84,7 @@ def test_only_a_stopped_agent_is_remembered_long_after_its_subscription(has_stop
     thief, victim, _ = lab.hosts
     if has_stopped:
         victim.stop()
-    for _ in range(round((2 * 3600 + 2 * RENEWED_S) / 60)):
+    for _ in range(round((1.5 * STOPPED_S) / 60)):
         lab.run(60)
         lab.apply(commands.Expire(lab.state.cluster.clock + 60))
     assert has_stopped or victim.tunnel_state(thief) is None

@@ -23,6 +23,7 @@ from wgmap.lisp.messages import (
     Record,
 )
 from wgmap.lisp.sync_token import UNKNOWN, SyncToken
+from wgmap.protocol import checks
 from wgmap.wg.interface import InterfaceState, PeerState
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_agent.core.agent import Agent
@@ -202,8 +203,12 @@ class Control:
         self.dispatch(now)
 
     def sent(self) -> list[Sent]:
-        """Return and clear the messages that were sent to map servers."""
-        datagrams = list(self.context.replies.datagrams)
+        """Clear the messages that were sent to map servers, and return all but the checks."""
+        datagrams = [
+            (to, data)
+            for to, data in self.context.replies.datagrams
+            if not data.startswith(checks.MESSAGE)
+        ]
         self.context.replies.datagrams.clear()
         return [Sent(self._server_names[to], codec.decode(data)) for to, data in datagrams]
 

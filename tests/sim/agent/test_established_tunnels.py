@@ -260,10 +260,9 @@ def test_an_unchanged_registration_is_renewed_with_the_same_nonce() -> None:
     lab = start_lab(0.02, agents=1)
     [host] = lab.hosts
     nonce = lab.registration(host).nonce
-    sent = host.counter("registration_sent")
     lab.run(600)
     assert lab.registration(host).nonce == nonce
-    assert host.counter("registration_sent") >= sent + 2
+    assert sum(server.service.counters["registration.unchanged"] for server in lab.servers) >= 2
 
 
 def test_agents_stay_registered_while_all_servers_are_replaced_one_after_another() -> None:

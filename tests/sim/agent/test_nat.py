@@ -242,8 +242,7 @@ def test_hosts_without_a_nat_send_only_a_probe_for_nat_traversal() -> None:
     lab.run(5)
     kinds = set(kinds_outside_control_tunnels(ignored=former_endpoint))
     assert kinds == {"data.data", "probe.request", "probe.answer"}
-    # The move renews one subscription.
-    assert sum(host.counter("lookup_sent") for host in lab.hosts) == lookups + 1
+    assert sum(host.counter("lookup_sent") for host in lab.hosts) == lookups
 
 
 def test_a_host_behind_a_nat_keeps_its_bindings_open_with_keepalives_to_peers() -> None:

@@ -144,7 +144,7 @@ def test_a_silence_causes_a_renewal_and_a_report_only_if_the_servers_have_restar
     capture = lab.network.capture()
     lab.run(10.0)
     kinds = Counter(sent.datagram.kind for sent in capture)
-    assert kinds["ctl.data.reply"]
+    assert kinds["ctl.data.reply"] or kinds["ctl.data.stamps"]
     assert kinds["ctl.data.register"] == kinds["ctl.data.heartbeat"] == is_restarted
 
 

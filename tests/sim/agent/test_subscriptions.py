@@ -13,7 +13,7 @@ from wgmap_agent.core.settings import Settings
 
 pytestmark = pytest.mark.pairwise
 
-SECOND_LOOKUP_S = Settings().staleness_s + 1.0  # After this time a second server has been asked.
+TWO_CHECKS_S = 2 / 3 * Settings().renew_s  # After this time a second server has a new peer.
 
 
 def start_with_tunnels(delay: float, agents: int = 2, seed: int = 0) -> Lab:
@@ -23,7 +23,7 @@ def start_with_tunnels(delay: float, agents: int = 2, seed: int = 0) -> Lab:
     for peer in peers:
         alice.app.ping(peer.eid)
     lab.wait_until(lambda: not alice.app.unanswered, 5)
-    lab.run(SECOND_LOOKUP_S)
+    lab.run(2.0)
     return lab
 
 
@@ -40,7 +40,8 @@ def test_a_mapping_change_reaches_subscribers_whichever_server_died_just_before(
 ) -> None:
     lab = start_with_tunnels(delay, seed=dead_server)
     subscriber, mover = lab.hosts if role == "requester" else reversed(lab.hosts)
-    assert has_two_subscriptions(subscriber), lab.trace()
+    subscriber.app.ping_every(5.0, mover.eid, int(TWO_CHECKS_S / 5))
+    lab.wait_until(lambda: has_two_subscriptions(subscriber), TWO_CHECKS_S)
     lab.servers[dead_server].die()
     mover.data.is_dead = True  # Otherwise its packets would reveal its new address.
     mover.move("192.0.2.91")
@@ -51,7 +52,7 @@ def test_a_mapping_change_reaches_subscribers_whichever_server_died_just_before(
 def test_the_subscriptions_at_a_lost_server_move_to_another() -> None:
     lab = start_with_tunnels(0.02, agents=6)
     lab.servers[0].die()
-    lab.run(40)
+    lab.run(Settings().renew_s + 5)
     assert has_two_subscriptions(lab.hosts[0]), lab.trace()
 
 

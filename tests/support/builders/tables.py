@@ -166,7 +166,7 @@ def give(service: Service, datagram: bytes, source: Source, now: float) -> list[
 
 def lose_subscriptions(service: Service) -> None:
     """Drop all subscriptions as a full table does: unlike a restart, that tells no agent."""
-    subscriptions = service._notifier._subscriptions
+    subscriptions = service._notifier.subscriptions
     for subject in subscriptions.subjects():
         for agent in list(subscriptions.agents_of(subject)):
             subscriptions.discard(subject, agent)

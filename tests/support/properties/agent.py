@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import replace
+from ipaddress import IPv6Address
 from typing import Any, TypeVar
 
 from support.core_control import EPOCH, IDENTITY, SERVERS, UNDERLAY, info, net
@@ -21,6 +22,7 @@ from wgmap.identifiers import PeerId, TenantId
 from wgmap.lisp import codec
 from wgmap.lisp.messages import Action, Eid, Locator, MapNotify, MapReply, MapRequest, Record
 from wgmap.lisp.sync_token import OF_REGISTRATION, TRACED, SyncToken
+from wgmap.protocol import checks
 from wgmap.wg.interface import InterfaceState, PeerState
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.core.agent import Agent
@@ -296,11 +298,21 @@ class Life:
         peers = [entry for entry in self.state if entry[0] is Kind.PEER]
         assert len(peers) <= SETTINGS.max_tunnels + 8, "and those of map servers"
 
+    def answer_check(self, server: IPv6Address, check: checks.Check) -> None:
+        """Answer a check with any stamps and incarnation, or not at all."""
+        if self.choices.number(2):
+            stamps = tuple(bytes(16) * self.choices.number(2) for _ in check.peers)
+            incarnation = bytes((self.choices.number(3),)) * 16
+            is_renewed = bool(self.choices.number(2))
+            answer = checks.CheckAnswer(check.nonce, incarnation, b"", stamps, is_renewed)
+            self.agent.on_server_message(self.now, server, checks.encode(answer))
+
     def take(self) -> None:
         replies = self.agent.take_replies(self.now)
-        for _, datagram in replies.datagrams:
-            message = codec.decode(datagram)
-            if isinstance(message, MapRequest):
+        for server, datagram in replies.datagrams:
+            if datagram.startswith(checks.MESSAGE):
+                self.answer_check(server, checks.decode_check(datagram))
+            elif isinstance(message := codec.decode(datagram), MapRequest):
                 self.nonces.append(message.nonce)
         effects = self.agent.take_effects(self.now)
         for change in (*replies.lost, *effects.changes, *effects.elements):

@@ -62,6 +62,8 @@ SECOND_SERVER_MARGIN = 1.25
 MAX_DOUBLINGS = 5  # of that delay, while refreshes add no server
 # A whole fleet sees a server fail or return at once, so what follows is spread over this time.
 SPREAD_S = 5.0
+# A server's first answer has waited for a handshake, so the first check measures its round trip.
+FIRST_CHECK_S = 1.25
 MOVE_DELAY_S = 0.005  # After a move, the control tunnels must get their new source address first.
 CACHE_INTERVAL_S = 30.0  # between two updates of a known peer whose mapping has not changed
 CACHE_RENEWALS = 24  # in a known peer's lifetime, by checks; each may cost a write to the disk
@@ -315,14 +317,12 @@ class Subscriptions:
     def on_server_returned(self, now: float, returned: ServerReturned) -> None:
         """Check at a server that can be reached again, or for the first time."""
         # The answer to a check may have shown the return, so the events that follow it come first.
-        self._timers.call_at(now, self._check_if_lacking, returned)
+        at = now + FIRST_CHECK_S * returned.is_new
+        self._timers.call_at(at, self._check_if_lacking, returned.server)
 
-    def _check_if_lacking(self, now: float, returned: ServerReturned) -> None:
-        server = returned.server
-        # A host that starts looks the list of servers up at all of them, and so needs no check.
-        is_starting = returned.is_new and not server.unresponsive
-        subscriptions = self._by_peer_id if is_starting else self._by_key
-        if any(server not in each.servers for each in subscriptions.values()):
+    def _check_if_lacking(self, now: float, server: Server) -> None:
+        is_lacking = any(server not in each.servers for each in self._by_key.values())
+        if is_lacking or server.rtt is None:
             self._checks.ensure(now, server)
 
     def on_move(self, now: float) -> None:

@@ -20,6 +20,7 @@ from wgmap.identifiers import TenantId
 from wgmap.lisp import codec
 from wgmap.lisp.messages import LISP_PORT
 from wgmap.lisp.sync_token import CLONED, OF_REGISTRATION, SYNC_TOKEN_BYTES, SyncToken
+from wgmap.protocol import checks
 from wgmap.protocol.devices import GATEWAY_PORT
 from wgmap.protocol.dns import DNS_PORT
 from wgmap_cluster.replica.presence import HeardPeers, KeepaliveFilter
@@ -310,4 +311,4 @@ def _label(message: bytes) -> str:
         token = SyncToken.decode(message[-SYNC_TOKEN_BYTES:])
         if token.since in {OF_REGISTRATION, CLONED}:
             return "notify"
-    return LISP_LABELS[message_type]
+    return "stamps" if message.startswith(checks.MESSAGE) else LISP_LABELS[message_type]

@@ -22,7 +22,7 @@ from wgmap.addresses import Endpoint, IPAddress, IPNetwork, prefix_to_bytes, rel
 from wgmap.identifiers import TenantId
 from wgmap.lisp.messages import LISP_PORT
 from wgmap.net.received import Received
-from wgmap.protocol import nat_probe, parts, search
+from wgmap.protocol import checks, nat_probe, parts, search
 from wgmap.protocol.cluster_key import ClusterKey
 from wgmap.protocol.dns import DNS_PORT, DOMAIN
 from wgmap.protocol.trust import Credentials, Trust
@@ -362,7 +362,7 @@ class Host(Machine):
 
     def send_lisp(self, server: IPv6Address, message: bytes) -> None:
         """Send a LISP message through the control tunnel."""
-        label = LISP_LABELS[message[0] >> 4]
+        label = "check" if message.startswith(checks.MESSAGE) else LISP_LABELS[message[0] >> 4]
         self.track(server)
         for datagram in parts.split(message):
             self.control.send(Payload(self.control_address, server, datagram, label))

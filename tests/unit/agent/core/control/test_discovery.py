@@ -220,7 +220,7 @@ def test_probe_cookies_are_renewed_while_the_registration_cannot_be_committed(si
 def test_an_expired_mapping_is_registered_again_with_its_public_endpoint(site: Site) -> None:
     site.move(IPV4)
     site.driver.done(Expire(1e6, (PeerNumber(1),)))
-    site.run(310.0)
+    site.run(610.0)  # These responders get no checks, which would find it within one round.
     assert (site.stored(), site.commits()) == (["192.0.2.11:51820"], 2)
 
 
