@@ -7,9 +7,11 @@ from support.sim.agents.device import POOL
 from support.sim.agents.lab import Lab
 from wgmap.identifiers import DEFAULT_TENANT
 from wgmap_cluster.replica.expiry import TICK_S, LeaderClock
-from wgmap_cluster.replica.presence import AGENT_SILENCE_S, KeepaliveFilter, PresenceJudge
+from wgmap_cluster.replica.hearing import AGENT_SILENCE_S, Reporter
+from wgmap_cluster.replica.presence import PresenceJudge
 from wgmap_cluster.state.commands import DeletePeer, Expire, SetSuspended
 from wgmap_cluster.state.life_cycle import EPHEMERAL_GRACE_S, MIN_LISTENING_S
+from wgmap_cluster.state.peer_set import PeerSet
 
 OFFLINE_AFTER_S = 120.0
 PROMISED_S = 240.0
@@ -31,8 +33,8 @@ class Leader:
         for _ in range(int(seconds / TICK_S)):
             lab.run(TICK_S)
             self._read_counters()
-            hearing = lab.servers[0].heard.report(0.0)
-            if command := self._judge.tick(lab.now, lab.now, lab.state, [hearing]):
+            hearing = lab.servers[0].reporter.report(lab.now)
+            for command in self._judge.tick(lab.now, lab.now, lab.state, [hearing]):
                 lab.apply(command)
                 changes += [(lab.state.peers[row.peer].name, row.online) for row in command.rows]
             expire = self._clock.tick(lab.now, 1, lab.state, is_deaf=self._judge.is_deaf(lab.now))
@@ -45,7 +47,7 @@ class Leader:
     def restart(self) -> None:
         """Forget all that the replica knows of packets and messages."""
         self._judge = PresenceJudge(self._lab.now, OFFLINE_AFTER_S)
-        self._lab.servers[0].keepalives = KeepaliveFilter(self._lab.now)
+        self._lab.servers[0].reporter = Reporter(self._lab.now, OFFLINE_AFTER_S)
 
     def _read_counters(self) -> None:
         [server] = self._lab.servers
@@ -53,9 +55,8 @@ class Leader:
             received = server.wireguard.peers[host.control.key].rx_bytes
             if received != self._received.get(host.name, 0):
                 now, state = self._lab.now, self._lab.state
-                sender = [state.names[DEFAULT_TENANT][host.name]]
-                server.heard.add_keepalives(now)
-                server.heard.add(server.keepalives.select(now, sender, state, OFFLINE_AFTER_S), now)
+                sender = PeerSet([state.names[DEFAULT_TENANT][host.name]])
+                server.reporter.on_packets(now, sender, now, state.online)
             self._received[host.name] = received
 
 

@@ -232,7 +232,7 @@ class MeshPlan:
         activity = self._activities[actual.key]
         sighting = self._sightings[actual.key]
         previous = activity.counters
-        activity.update(now, actual)
+        activity.update(now, actual.rx_bytes, actual.last_handshake)
         if activity.counters != previous:
             sighting.endpoint = actual.endpoint
             sighting.next_candidate_at = now + LOST_AFTER_S

@@ -5,14 +5,15 @@ packets. A host whose agent has stopped goes on sending keepalives, and keeps it
 as offline after a while, so its packets are tracked here.
 """
 
-from collections.abc import Iterable
 from operator import attrgetter
 
 from msgspec.structs import replace
 
-from wgmap.identifiers import DEFAULT_TENANT, PeerNumber, TenantId
+from wgmap.identifiers import DEFAULT_TENANT, TenantId
+from wgmap_cluster.replica.recent_peers import RecentPeers
 from wgmap_cluster.runtime.rate_limit import round_robin
 from wgmap_cluster.state.machine import Machine
+from wgmap_cluster.state.peer_set import PeerSet
 from wgmap_cluster.stream.messages import UnconfirmedHost, UnconfirmedReply
 
 MAX_IN_REPLY = 1000  # hosts; each takes up to 20 bytes of MAX_ASK_BYTES
@@ -22,15 +23,14 @@ MAX_IN_NOTE = 8  # likewise, of MAX_NOTE_BYTES
 class Reachability:
     """Knows whether a host is online, or at least sends packets to this server."""
 
-    def __init__(self, machine: Machine) -> None:
+    def __init__(self, machine: Machine, offline_after_s: float) -> None:
         self._machine = machine
-        self._heard_at: dict[PeerNumber, float] = {}  # only of hosts that count as offline
+        self._heard = RecentPeers(offline_after_s)  # only hosts that count as offline
 
-    def on_packets(self, hosts: Iterable[PeerNumber], now: float, timeout_s: float) -> None:
-        """Record the hosts that have just sent packets, and forget those silent for a timeout."""
-        oldest = now - timeout_s
-        self._heard_at = {host: at for host, at in self._heard_at.items() if at > oldest}
-        self._heard_at.update((host, now) for host in hosts if not self._is_online(host))
+    def on_packets(self, now: float, hosts: PeerSet) -> None:
+        """Record the hosts that have just sent packets, and forget those silent for too long."""
+        self._heard.add(now, hosts - self._machine.state.online)
+        self._heard.expire(now)
 
     def mark(self, reply: UnconfirmedReply) -> UnconfirmedReply:
         """Return a reply for another server, with the hosts that can be reached marked, first."""
@@ -43,14 +43,8 @@ class Reachability:
         return tuple(round_robin(reachable, self._tenant_of)[:MAX_IN_NOTE])
 
     def _marked(self, reply: UnconfirmedReply) -> list[UnconfirmedHost]:
-        return [
-            replace(each, is_reachable=each.host in self._heard_at or self._is_online(each.host))
-            for each in reply.hosts
-        ]
-
-    def _is_online(self, host: PeerNumber) -> bool:
-        presence = self._machine.state.presence.get(host)
-        return presence is not None and presence.online
+        reachable = self._heard.peers | self._machine.state.online
+        return [replace(each, is_reachable=each.host in reachable) for each in reply.hosts]
 
     def _tenant_of(self, entry: UnconfirmedHost) -> TenantId:
         peer = self._machine.state.peers.get(entry.host)

@@ -27,7 +27,7 @@ from wgmap.net.iproute import Network
 from wgmap.wg.interface import Backend, InterfaceConfig, PeerConfig, PeerState, WireGuardInterface
 from wgmap.wg.keys import PrivateKey
 from wgmap_chaos.lab.namespace import socket_in
-from wgmap_cluster.interfaces import control
+from wgmap_cluster.interfaces import control, control_plan
 from wgmap_cluster.interfaces.activity import SESSION_TIMEOUT_S
 from wgmap_cluster.interfaces.control import ControlPeers
 from wgmap_cluster.interfaces.setup import TunnelSpec, ensure_interface
@@ -119,7 +119,9 @@ async def test_an_agent_whose_clock_went_back_is_accepted_again(
     if not LONG:
         silent_s = check_s = 1.0
         monkeypatch.setattr(control, "FULL_SYNC_INTERVAL_S", check_s)
-        monkeypatch.setattr(control, "SESSION_TIMEOUT_S", NEVER_S)  # The control: no peer is reset.
+        monkeypatch.setattr(
+            control_plan, "SESSION_TIMEOUT_S", NEVER_S
+        )  # The control: no peer is reset.
     key = PrivateKey.generate()
     agent = PrivateKey.generate()
     with netbed("cb") as bed:
@@ -138,6 +140,6 @@ async def test_an_agent_whose_clock_went_back_is_accepted_again(
 
             await eventually(lambda: has_repeated_its_initiation(device))
             if not LONG:
-                monkeypatch.setattr(control, "SESSION_TIMEOUT_S", silent_s)
+                monkeypatch.setattr(control_plan, "SESSION_TIMEOUT_S", silent_s)
             timeout_s = silent_s + check_s + TIMEOUT_S
             await eventually(lambda: has_handshake(device), "the agent is accepted", timeout_s)

@@ -24,7 +24,7 @@ from wgmap.wg.interface import Backend, InterfaceConfig, PeerConfig, WireGuardIn
 from wgmap.wg.kernel import KernelBackend
 from wgmap.wg.keys import PrivateKey
 from wgmap_chaos.lab.inotify import raised_inotify_limit
-from wgmap_cluster.interfaces import control
+from wgmap_cluster.interfaces import control, control_plan
 from wgmap_cluster.interfaces.control import ControlPeers
 from wgmap_cluster.interfaces.setup import TunnelSpec, ensure_interface
 from wgmap_cluster.state.machine import Copy
@@ -195,7 +195,7 @@ async def test_a_server_that_moved_reaches_its_agents_by_itself(
             await machines.start_agents(stack)
             await _all_reached(peers)
             machines.move()
-            monkeypatch.setattr(control, "SESSION_TIMEOUT_S", 1.0)
+            monkeypatch.setattr(control_plan, "SESSION_TIMEOUT_S", 1.0)
 
             async def all_followed() -> bool:
                 return await machines.asked_at() == {MOVED}

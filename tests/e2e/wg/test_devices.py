@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 import pytest
 import pytest_asyncio
 
+from support.fakes.interface import pack_peer
 from support.netns import Namespace, Netbed, netbed
 from wgmap.addresses import Endpoint
 from wgmap.wg import kernel
@@ -121,11 +122,11 @@ async def test_a_dump_reports_the_same_state_for_each_peer_as_a_full_read(pair: 
     state = await pair.left.device.read()
     other = pair.right.key.public
     assert dump.peer(other) == state.peers[other]
-    assert dump.handshake_s(other) == int(state.peers[other].last_handshake or 0) > 1e9
+    assert (state.peers[other].last_handshake or 0) > 1e9
     assert dump.peer(key) == state.peers[key]
-    assert dump.handshake_s(key) == 0
     assert dump.peer(unknown_key()) is None
-    assert dump.handshake_s(unknown_key()) == 0
+    rows = {row for batch in dump.packed_peers() for row in zip(*batch, strict=True)}
+    assert rows == set(map(pack_peer, state.peers.values()))
 
 
 async def test_an_incremental_change_leaves_other_settings_unchanged(pair: Pair) -> None:

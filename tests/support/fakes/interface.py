@@ -2,15 +2,16 @@
 
 import asyncio
 import errno
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Iterator
 from dataclasses import replace
-from typing import Self
+from typing import Any, Self
 
-from wgmap.addresses import Endpoint
+from wgmap.wg import packed
 from wgmap.wg.interface import (
     Dump,
     InterfaceConfig,
     InterfaceState,
+    PackedPeers,
     PeerConfig,
     PeerState,
     WireGuardError,
@@ -21,6 +22,8 @@ from wgmap.wg.keys import NO_PRESHARED_KEY, PublicKey
 class StateDump:
     """A dump that is backed by an InterfaceState."""
 
+    is_complete = True
+
     def __init__(self, state: InterfaceState) -> None:
         self._peers = state.peers
 
@@ -28,18 +31,16 @@ class StateDump:
         """Return a peer's state, or None."""
         return self._peers.get(key)
 
-    def endpoint(self, key: PublicKey) -> Endpoint | None:
-        peer = self.peer(key)
-        return peer.endpoint if peer else None
+    def packed_peers(self) -> Iterator[PackedPeers]:
+        return (PackedPeers(*zip(pack_peer(peer))) for peer in self._peers.values())
 
-    def rx_bytes(self, key: PublicKey) -> int:
-        peer = self.peer(key)
-        return peer.rx_bytes if peer else 0
 
-    def handshake_s(self, key: PublicKey) -> int:
-        """Return the time of a peer's last handshake, or 0."""
-        peer = self._peers.get(key)
-        return 0 if peer is None else int(peer.last_handshake or 0)
+def pack_peer(peer: PeerState) -> tuple[Any, ...]:
+    """Return a peer's row of ``PackedPeers``."""
+    endpoint = packed.pack_endpoint(peer.endpoint) if peer.endpoint else b""
+    allowed_ips = packed.pack_prefixes(peer.allowed_ips)
+    handshake_s = int(peer.last_handshake or 0)
+    return peer.key, handshake_s, peer.rx_bytes, peer.keepalive_s, endpoint, allowed_ips
 
 
 class MemoryInterface:

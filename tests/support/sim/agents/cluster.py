@@ -22,7 +22,7 @@ from wgmap.lisp.messages import LISP_PORT
 from wgmap.lisp.sync_token import CLONED, OF_REGISTRATION, SYNC_TOKEN_BYTES, SyncToken
 from wgmap.protocol.devices import GATEWAY_PORT
 from wgmap.protocol.dns import DNS_PORT
-from wgmap_cluster.replica.presence import HeardPeers, KeepaliveFilter
+from wgmap_cluster.replica.hearing import Reporter
 from wgmap_cluster.responder.actions import Action, Requeue, Send
 from wgmap_cluster.responder.handover import Datagram, HandoverQueue
 from wgmap_cluster.responder.limits import Settings
@@ -30,6 +30,7 @@ from wgmap_cluster.responder.outbox import XTR_ID_BIT
 from wgmap_cluster.responder.service import Service
 from wgmap_cluster.responder.shares import unscaled
 from wgmap_cluster.state.commands import Command, Done, Refused
+from wgmap_cluster.state.peer_set import PeerSet
 from wgmap_cluster.stream.messages import (
     Barrier,
     BarrierDone,
@@ -167,8 +168,9 @@ class Responder(ServerHost):
         super().__init__(network, number, generation=generation)
         self._log = log
         self._relay = self.info.control_key if is_relay else None
-        self.heard = HeardPeers()
-        self.keepalives = KeepaliveFilter(self.world.now)
+        self.reporter = Reporter(
+            self.world.now, Settings(self.info.control_address).offline_after_s
+        )
         self.is_cut_off = False
         self.processes: list[Process] = []
         self.restart(responders)
@@ -276,8 +278,7 @@ class Responder(ServerHost):
     def on_request(self, process: Process, request: ToReplica) -> None:
         """Handle a responder's message in place of the replica."""
         if isinstance(request, ResponderNote):
-            self.heard.add(request.heard, self.world.now)
-            self.keepalives.on_messages(self.world.now, request.heard)
+            self.reporter.on_messages(self.world.now, PeerSet(request.heard), self.world.now)
         elif isinstance(request, Barrier):
             process.on_replica_message(BarrierDone(request.number, ok=self._has_quorum))
         elif isinstance(request, Propose):

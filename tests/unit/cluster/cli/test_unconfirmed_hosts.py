@@ -9,6 +9,7 @@ from support.builders import admin_cluster, state_machine
 from support.builders.admin_cluster import json_of, wgmap
 from wgmap.errors import ExitCode
 from wgmap_cluster.replica.unconfirmed import MAX_IN_NOTE, Reachability
+from wgmap_cluster.state.peer_set import PeerSet
 from wgmap_cluster.state.rows import Presence
 from wgmap_cluster.stream.messages import UnconfirmedHost, UnconfirmedReply
 
@@ -84,12 +85,12 @@ async def test_a_host_is_reachable_while_it_is_online_or_its_packets_arrive(clus
             cluster.machine.state.peers[each.host].name for each in reachability.for_note(reply)
         }
 
-    reachability = Reachability(cluster.machine)
+    reachability = Reachability(cluster.machine, offline_after_s=120)
     assert reachable() == {"near"}
-    reachability.on_packets([number_of(cluster, "far")], now=0, timeout_s=120)
-    reachability.on_packets([], now=119, timeout_s=120)
+    reachability.on_packets(0, PeerSet([number_of(cluster, "far")]))
+    reachability.on_packets(119, PeerSet())
     assert reachable() == {"near", "far"}
-    reachability.on_packets([], now=121, timeout_s=120)
+    reachability.on_packets(121, PeerSet())
     assert reachable() == {"near"}
     many = UnconfirmedReply(0, (owing(cluster, "near"),) * 100)
     assert len(reachability.for_note(many)) == MAX_IN_NOTE

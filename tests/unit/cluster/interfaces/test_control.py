@@ -19,17 +19,16 @@ from support.waiting import TIMEOUT_S, eventually
 from wgmap import clock
 from wgmap.addresses import Endpoint, control_address, host_prefix, relay_address
 from wgmap.identifiers import DEFAULT_TENANT, NO_PEER, PeerNumber, TenantId
-from wgmap.wg.interface import InterfaceConfig, PeerConfig, WireGuardError
+from wgmap.wg import kernel
+from wgmap.wg.interface import InterfaceConfig, PackedPeers, PeerConfig, WireGuardError
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster.interfaces import control, setup
-from wgmap_cluster.interfaces.activity import SESSION_TIMEOUT_S, ReceivedBytes
-from wgmap_cluster.interfaces.control import (
-    JOIN_GRACE_S,
-    RESET_KEEPALIVE_S,
-    ControlPeers,
-    ControlPlan,
-)
+from wgmap_cluster.interfaces import control, control_plan, setup
+from wgmap_cluster.interfaces.activity import SESSION_TIMEOUT_S
+from wgmap_cluster.interfaces.control import ControlPeers
+from wgmap_cluster.interfaces.control_plan import JOIN_GRACE_S, RESET_KEEPALIVE_S, ControlPlan
+from wgmap_cluster.interfaces.endpoints_file import EndpointsFile
 from wgmap_cluster.state.machine import Copy
+from wgmap_cluster.state.peer_set import PeerSet
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import Invitation, Peer, Tenant
 from wgmap_cluster.state.state import State
@@ -68,6 +67,14 @@ def called(number: int) -> tuple[PeerConfig, PeerConfig]:
     return PeerConfig(key(number), remove=True), again
 
 
+async def peers_of(device: MemoryInterface) -> list[PackedPeers]:
+    return list((await device.dump()).packed_peers())
+
+
+def saved_in(path: Path) -> dict[bytes, Endpoint]:
+    return {key: Endpoint.parse(text) for key, text in EndpointsFile(path).endpoints.items()}
+
+
 # As in the state machine, two peers never share a key.
 changes = st.lists(
     st.builds(
@@ -89,7 +96,7 @@ async def test_the_interface_converges_to_the_table_of_peers(
     plan = ControlPlan()
     for number in stale:
         await device.configure(InterfaceConfig(peers=(PeerConfig(key(number), allowed_ips=()),)))
-    plan.compare(await device.read(), {})
+    plan.compare(0.0, await peers_of(device), {})
     table: dict[int, Peer] = {}
     for some, lacking in rounds:
         for value in some:
@@ -118,7 +125,7 @@ async def test_a_server_that_relays_has_a_second_address_for_each_peer() -> None
     assert device.peers[key(1)].allowed_ips == allowed
     for kept in (allowed, allowed[::-1]):  # devices use their own order
         device.peers[key(1)] = replace(device.peers[key(1)], allowed_ips=kept)
-        plan.compare(await device.read(), {})
+        plan.compare(0.0, await peers_of(device), {})
         assert plan.pop_changes() == ()
 
 
@@ -130,7 +137,6 @@ def test_a_suspended_peer_loses_the_relay_and_a_deleted_one_its_tunnel() -> None
     plan.put(structs.replace(row(1), tenant=7))
     relay = host_prefix(relay_address(key(77), address(1), TenantId(7)))
     assert [change.allowed_ips for change in plan.pop_changes()] == [(own, relay)]
-    assert list(plan.peer_keys()) == [(1, key(1))]
     plan.remove(PeerNumber(1))
     assert plan.pop_changes() == (PeerConfig(key(1), remove=True),)
 
@@ -145,22 +151,35 @@ def test_the_key_of_a_deleted_peer_is_enrolled_again_while_the_tables_are_read()
     assert [(change.key, change.remove) for change in plan.pop_changes()] == [(key(1), False)]
 
 
-async def test_a_peer_counts_as_active_when_its_rx_counter_rises() -> None:
+@pytest.mark.parametrize("is_deleted_first", [False, True])
+async def test_the_packets_of_a_key_that_is_enrolled_again_count_for_its_new_peer(
+    *, is_deleted_first: bool
+) -> None:
     device = MemoryInterface()
-    await device.configure(InterfaceConfig(peers=(PeerConfig(key(1)), PeerConfig(key(2)))))
-    received = ReceivedBytes()
+    plan = ControlPlan()
+    plan.put(row(1))
+    await device.configure(InterfaceConfig(peers=plan.pop_changes()))
 
-    async def heard(rx_bytes: int) -> list[PeerNumber]:
+    async def senders(rx_bytes: int) -> list[PeerNumber]:
         device.peers[key(1)] = replace(device.peers[key(1)], rx_bytes=rx_bytes)
-        numbers = 1, 2, 3  # 2 never connects; 3 is missing
-        keys = [(PeerNumber(number), key(number)) for number in numbers]
-        return received.update(keys, await device.dump())
+        return list(plan.read(await peers_of(device), 0.0).senders)
 
-    assert await heard(148) == [], "these bytes may be old"
-    assert await heard(148) == []
-    assert await heard(180) == [1]
-    assert await heard(0) == [], "a reset is no sign of life"
-    assert await heard(92) == [1]
+    assert [await senders(1), await senders(2)] == [[], [1]]
+    if is_deleted_first:
+        plan.remove(PeerNumber(1))
+    plan.replace([row(2, key_of=1)])
+    assert await senders(3) == [2]
+    assert not any(change.remove for change in plan.pop_changes())
+
+
+@pytest.mark.parametrize(("hosts", "resets_per_s"), [(10, 2), (200, 2), (1000, 10)])
+def test_a_large_fleet_is_reset_at_a_faster_pace(
+    monkeypatch: pytest.MonkeyPatch, hosts: int, resets_per_s: int
+) -> None:
+    monkeypatch.setattr(control_plan, "MIN_RESETS_PER_S", 2)
+    plan = ControlPlan()
+    plan.replace(map(row, range(1, hosts + 1)))
+    assert control_plan.MAX_BATCH_RESETS / plan.reset_pause_s == resets_per_s
 
 
 def test_plain_lisp_clients_get_no_wireguard_peer() -> None:
@@ -183,9 +202,8 @@ async def test_an_invitations_tunnel_is_reset_after_use_for_the_next_host() -> N
     assert {*device.peers} == {key(1), key(7)}
     at_home = tuple(PeerConfig(key(number), HOME) for number in (1, 7))
     await device.configure(InterfaceConfig(peers=at_home))
-    state = await device.read()
-    assert plan.endpoints(state, {}) == {key(1): HOME}
-    plan.reset_silent(0.0, state)
+    assert dict(plan.endpoints(await peers_of(device))) == {key(1): str(HOME)}
+    plan.compare(0.0, await peers_of(device), {})
     forgotten, again = plan.pop_resets()
     assert (forgotten, again.endpoint) == (PeerConfig(key(7), remove=True), None)
     plan.put(structs.replace(invitation, joined=1), 10.0)
@@ -206,6 +224,10 @@ class Rig:
         self.now = 1000.0
         self.saved = directory / "control-endpoints"
         self.peers = ControlPeers(self.device.open, self.machine, self.saved)
+        self.readings: list[list[PeerNumber]] = []  # the senders of each
+
+    def _on_packets(self, senders: PeerSet, _after: float) -> None:
+        self.readings.append(list(senders))
 
     def put(self, *rows: Peer | Tenant | Invitation) -> None:
         self.machine.put(self.machine.index + 1, rows)
@@ -228,7 +250,7 @@ class Rig:
     async def running(self, *numbers: int) -> AsyncIterator[None]:
         """Run with these peers; yield once the device has exactly these peers."""
         self.put(*map(row, numbers))
-        task = asyncio.create_task(self.peers.run())
+        task = asyncio.create_task(self.peers.run(self._on_packets, max_interval_s=0.01))
         try:
             await self.has(*numbers)
             yield
@@ -247,6 +269,7 @@ def rig(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Rig:
     rig = Rig(tmp_path)
     monkeypatch.setattr(clock, "now", lambda: rig.now)
     monkeypatch.setattr(control, "CHECK_INTERVAL_S", 0.01)
+    monkeypatch.setattr(control, "MIN_READING_PAUSE_S", 0.01)
     monkeypatch.setattr(setup, "RETRY_S", 0.01)
     return rig
 
@@ -254,7 +277,7 @@ def rig(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Rig:
 async def test_peer_changes_reach_the_interface_in_bounded_batches(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(control, "MAX_BATCH_PEERS", 5)
+    monkeypatch.setattr(control_plan, "MAX_BATCH_PEERS", 5)
     async with rig.running(*range(1, 13)):
         assert [len(request.peers) for request in rig.device.log] == [5, 5, 2]
         rig.put(row(1, revoked=True), row(2, revoked=True))
@@ -284,7 +307,7 @@ async def test_revoked_peers_are_removed_even_from_a_full_interface(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """wireguard-go holds 65,536 peers, and aborts a request at the first peer beyond that."""
-    monkeypatch.setattr(control, "MAX_BATCH_PEERS", 5)
+    monkeypatch.setattr(control_plan, "MAX_BATCH_PEERS", 5)
     apply = rig.device._apply
 
     def apply_unless_full(change: PeerConfig) -> None:
@@ -311,7 +334,7 @@ async def test_a_recreated_interface_soon_gets_its_peers_back(
 
 
 async def test_silent_peers_are_reset_at_their_last_endpoints_in_small_batches(rig: Rig) -> None:
-    clients = range(1, 2 * control.MAX_BATCH_RESETS)
+    clients = range(1, 2 * control_plan.MAX_BATCH_RESETS)
     async with rig.running(*clients):
         for number in clients:
             rig.seen(number)
@@ -324,8 +347,33 @@ async def test_silent_peers_are_reset_at_their_last_endpoints_in_small_batches(r
 
         rig.now += SESSION_TIMEOUT_S + 1  # as when the machine was suspended
         await eventually(lambda: sum(resets()) == len(clients))
-        assert max(resets()) == control.MAX_BATCH_RESETS
+        assert max(resets()) == control_plan.MAX_BATCH_RESETS
         assert set(called(1)) <= {peer for request in rig.device.log for peer in request.peers}
+
+
+async def test_a_full_sync_compares_the_dump_of_a_reading(rig: Rig) -> None:
+    async with rig.running(1, 2):
+        await rig.peers.count_reachable()  # A peer's first reading does not count.
+        rig.seen(2)
+        await eventually(lambda: [2] in rig.readings)
+        rig.now += control.FULL_SYNC_INTERVAL_S
+        await eventually(rig.saved.exists, "the device was compared")
+        await eventually(lambda: rig.device.reads == len(rig.readings), "each dump was a reading")
+
+
+async def test_readings_go_on_while_the_resets_after_a_reboot_delay_the_next_full_sync(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(control_plan, "MAX_BATCH_RESETS", 1)
+    monkeypatch.setattr(control_plan, "MIN_RESETS_PER_S", 0)  # The second reset is due after 50 s.
+    rig.saved.write_text(f"{key(1)} {HOME}\n{key(2)} {HOME}\n")
+    rig.peers = ControlPeers(rig.device.open, rig.machine, rig.saved)
+    rig.put(row(1))
+    async with rig.running(2):
+        rig.now += control.MAX_FULL_SYNC_INTERVAL_S
+        readings = len(rig.readings)
+        await eventually(lambda: len(rig.readings) > readings + 2)
+        assert rig.device.peers.keys() == {key(2)}
 
 
 async def test_only_enrolled_peers_with_a_recent_handshake_count_as_reachable(rig: Rig) -> None:
@@ -344,7 +392,22 @@ async def test_only_enrolled_peers_with_a_recent_handshake_count_as_reachable(ri
         assert await rig.peers.count_reachable() == 0, "it lost its session"
 
 
-async def test_the_tls_listener_learns_the_tenants_of_its_links(rig: Rig, tmp_path: Path) -> None:
+async def test_the_reachable_agents_are_unknown_while_the_interface_cannot_be_opened(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(control, "MIN_READING_PAUSE_S", 10 * TIMEOUT_S)
+    monkeypatch.setattr(setup, "RETRY_S", 10 * TIMEOUT_S)
+    async with rig.running(1):
+        assert rig.peers.reachable == 0
+        rig.device.refuses = errno.ENODEV
+        rig.put(row(2))
+        await eventually(lambda: rig.peers.reachable is None)
+
+
+async def test_the_tls_listener_learns_the_tenants_of_its_links(
+    rig: Rig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(control, "MIN_READING_PAUSE_S", 10 * TIMEOUT_S)  # Only the test reads.
     rig.peers = ControlPeers(rig.device.open, rig.machine, rig.saved, tls_directory=tmp_path)
     link = Endpoint(link_owners.SOURCE_NETWORK[5], 40000)
     async with rig.running(1, 2):
@@ -395,7 +458,7 @@ class TestAfterReboot:
         rig.saved.write_text(f"{key(1)} {HOME}\n{key(9)} {HOME}\n")  # that one was revoked since
         async with Rig(rig.saved.parent).running(1):
             pass
-        assert control.load_endpoints(rig.saved) == {key(1): HOME}
+        assert saved_in(rig.saved) == {key(1): HOME}
 
     async def test_a_stop_saves_the_endpoints_that_no_full_sync_has_seen(
         self, rig: Rig, monkeypatch: pytest.MonkeyPatch
@@ -404,7 +467,7 @@ class TestAfterReboot:
         async with rig.running(1):
             rig.seen(1)
             assert not rig.saved.exists()
-        assert control.load_endpoints(rig.saved) == {key(1): HOME}
+        assert saved_in(rig.saved) == {key(1): HOME}
 
     async def test_a_frozen_interface_does_not_keep_the_server_from_stopping(
         self, rig: Rig, monkeypatch: pytest.MonkeyPatch
@@ -413,7 +476,7 @@ class TestAfterReboot:
         async with rig.running(1):
             rig.seen(1)
             monkeypatch.setattr(rig.device, "dump", asyncio.Event().wait)
-        assert control.load_endpoints(rig.saved) == {}
+        assert saved_in(rig.saved) == {}
 
     async def test_a_restarted_daemon_initiates_no_handshakes(self, rig: Rig) -> None:
         async with rig.running(1):
@@ -427,9 +490,25 @@ class TestAfterReboot:
         assert rig.device.log == []
 
     def test_damage_in_the_endpoints_file_is_ignored(self, rig: Rig) -> None:
-        assert control.load_endpoints(rig.saved) == {}
+        assert saved_in(rig.saved) == {}
         rig.saved.write_bytes(b"\xff\x00 nonsense\n" + f"{key(1)} {HOME}\n".encode())
-        assert control.load_endpoints(rig.saved) == {key(1): HOME}
+        assert saved_in(rig.saved) == {key(1): HOME}
+
+    async def test_a_peer_with_an_invalid_saved_endpoint_is_added_without_one(
+        self, rig: Rig
+    ) -> None:
+        rig.saved.write_text(f"{key(1)} nowhere\n")
+        again = Rig(rig.saved.parent)
+        async with again.running(1):
+            assert again.device.peers[key(1)].endpoint is None
+
+    @pytest.mark.slow
+    def test_the_longest_endpoints_of_a_full_interface_are_loaded(self, rig: Rig) -> None:
+        longest = f"[{':'.join(8 * ['ffff'])}%4294967295]:65535"
+        seen = ((number.to_bytes(32), longest) for number in range(kernel.MAX_PEERS))
+        EndpointsFile(rig.saved).save(seen)
+        loaded = EndpointsFile(rig.saved).endpoints
+        assert (len(loaded), set(loaded.values())) == (kernel.MAX_PEERS, {longest})
 
     async def test_a_full_disk_does_not_stop_the_synchronization_of_peers(
         self, tmp_path: Path, rig: Rig

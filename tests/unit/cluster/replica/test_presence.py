@@ -2,20 +2,15 @@
 
 from collections.abc import Iterable
 
-import msgspec
 import pytest
 
 from support.builders.state_machine import ORIGIN, Driver, enrol, register
 from wgmap.identifiers import PeerNumber, TenantId
-from wgmap_cluster.log.interface import MAX_ASK_BYTES
-from wgmap_cluster.replica.presence import (
-    MAX_CHANGES,
-    MAX_HEARD,
-    HeardPeers,
-    Hearing,
-    PresenceJudge,
-)
+from wgmap_cluster.replica import presence
+from wgmap_cluster.replica.hearing import Hearing
+from wgmap_cluster.replica.presence import MAX_CHANGES, PresenceJudge
 from wgmap_cluster.state.commands import MAX_COMMAND_BYTES, Done, Revoke, SetPresence, encode
+from wgmap_cluster.state.peer_set import PeerSet
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import Peer, Presence
 
@@ -37,15 +32,11 @@ class Leader:
 
     def run(self, seconds: int, *heard_by_servers: Iterable[int]) -> list[tuple[Presence, ...]]:
         """Tick every second, and return the rows of each entry."""
-        hearings = []
-        for numbers in heard_by_servers:
-            heard = HeardPeers()
-            heard.add(map(PeerNumber, numbers), 0.0)
-            hearings.append(heard.report(0.0))
+        hearings = [Hearing(tuple(PeerSet(each).gaps()), True) for each in heard_by_servers]
         entries = []
         for _ in range(seconds):
             self.now += 1
-            if command := self.judge.tick(self.now, self.now, self.state, hearings):
+            for command in self.judge.tick(self.now, self.now, self.state, hearings):
                 self.driver.done(command)
                 entries.append(command.rows)
         return entries
@@ -108,16 +99,33 @@ def test_a_revoked_peer_is_neither_online_nor_offline() -> None:
     assert list(leader.state.presence) == [1]
 
 
-def test_a_server_reports_only_recently_seen_peers_and_each_only_once() -> None:
-    heard = HeardPeers()
-    heard.add([PeerNumber(7), PeerNumber(8)], 10.0)
-    heard.add([PeerNumber(8)], 100.0)
-    assert heard.report(50.0).gaps == (8,)
-    assert heard.report(50.0).gaps == ()
+def test_a_lost_command_is_repeated_with_the_same_last_seen_time() -> None:
+    leader = Leader()
+    assert leader.run(OFFLINE_AFTER_S - 1, [1]) == []
+    [lost] = leader.judge.tick(leader.now + 1, leader.now + 1, leader.state, [])
+    leader.now += 1
+    assert leader.run(9, [1]) == [lost.rows] == [(Presence(PeerNumber(2), False, 1001),)]
 
 
-def test_the_largest_presence_report_and_command_fit_their_size_limits() -> None:
-    hearing = Hearing((1 << 62,) * MAX_HEARD, has_tunnels=True)
-    assert len(msgspec.msgpack.encode(hearing)) < MAX_ASK_BYTES
+def test_a_queued_host_that_is_heard_again_stays_online(monkeypatch: pytest.MonkeyPatch) -> None:
+    leader = Leader()
+    monkeypatch.setattr(presence, "MAX_CHANGES", 1)
+    leader.driver.done(enrol("a3", 3, "10.66.3.0/24"))
+    entries = leader.run(OFFLINE_AFTER_S, [3]) + leader.run(5, [2, 3])
+    assert [(row.peer, row.online) for [row] in entries] == [(3, True), (1, False)]
+
+
+@pytest.mark.parametrize(("hosts", "commands"), [(360, 1), (361, 2), (1080, 3)])
+def test_a_tick_has_enough_commands_for_the_fleet_to_come_online_in_three_minutes(
+    monkeypatch: pytest.MonkeyPatch, hosts: int, commands: int
+) -> None:
+    monkeypatch.setattr(presence, "MAX_CHANGES", 2)
+    leader = Leader()
+    for number in map(PeerNumber, range(3, hosts + 1)):
+        leader.state.put(Peer(number, f"a{number}", b"", b"", TenantId(0), PeerSpec()))
+    assert list(map(len, leader.run(1, range(1, hosts + 1)))) == commands * [2]
+
+
+def test_the_largest_presence_command_fits_its_size_limit() -> None:
     command = SetPresence((Presence(PeerNumber(1 << 62), True, 1 << 31),) * MAX_CHANGES)
     assert len(encode(command)) < MAX_COMMAND_BYTES

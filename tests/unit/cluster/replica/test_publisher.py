@@ -74,6 +74,7 @@ class Bench:
             self.log,
             proposer,
             lambda: pytest.fail("nobody asks for it"),
+            offline_after_s=120.0,
         )
 
     async def do(self, command: Command) -> None:

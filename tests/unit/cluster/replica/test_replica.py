@@ -33,7 +33,7 @@ from support.waiting import TIMEOUT_S, eventually
 from wgmap.clock import now
 from wgmap.config import parse
 from wgmap.errors import UnavailableError
-from wgmap.identifiers import DEFAULT_TENANT, PeerNumber, TenantId
+from wgmap.identifiers import DEFAULT_TENANT, TenantId
 from wgmap.wg.interface import InterfaceConfig, PeerConfig
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin.api.root import AdminApi
@@ -46,12 +46,14 @@ from wgmap_cluster.membership import membership_file
 from wgmap_cluster.membership.membership_file import SavedMembership
 from wgmap_cluster.replica import publisher
 from wgmap_cluster.replica import replica as module
+from wgmap_cluster.replica.hearing import Hearing
 from wgmap_cluster.replica.members import Roster, keep_file
-from wgmap_cluster.replica.presence import Hearing, PresenceJudge
+from wgmap_cluster.replica.presence import PresenceJudge
 from wgmap_cluster.replica.replica import Replica
 from wgmap_cluster.state import commands
 from wgmap_cluster.state.commands import Done, Refused
 from wgmap_cluster.state.machine import Machine
+from wgmap_cluster.state.peer_set import PeerSet
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import Tenant
 from wgmap_cluster.state.state import SMALL_CLUSTER_TENANTS
@@ -314,7 +316,7 @@ async def test_no_silence_counts_while_a_responder_is_missing_but_hosts_come_onl
             clients.append(client)
             client.link.send(ResponderNote({"index": 1}))
             await client.barrier(1)
-            whole.replica.publisher.heard.add([PeerNumber(1)], now() + TIMEOUT_S)
+            whole.replica.publisher.reporter.on_messages(now(), PeerSet([1]), now() + TIMEOUT_S)
             hearings = await whole.replica._collect_hearings()
             assert judge.tick(1.0, 1.0, whole.machine.state, hearings), "the host is online"
             assert judge.is_deaf(1.0) == (len(clients) < shard.total)

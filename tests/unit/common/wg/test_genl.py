@@ -10,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from pyroute2.netlink.generic.wireguard import wgmsg
 
+from support.fakes.interface import pack_peer
 from wgmap.addresses import Endpoint, IPNetwork
 from wgmap.net import netlink
 from wgmap.wg import genl
@@ -162,7 +163,7 @@ class TestParse:
         state = genl.read_state("wg0", messages, {})
         assert list(state.peers.values()) == states
         assert state.listen_port == 51820
-        dump = genl.read_dump("wg0", messages)
+        dump = genl.GenlDump("wg0", messages)
         assert all(dump.peer(peer.key) == peer for peer in states)
         assert KEY in state.peers or dump.peer(KEY) is None
 
@@ -174,7 +175,11 @@ class TestParse:
         messages = [m for r in genl.set_device(FAMILY, "wg0", config) for m in genl.parse(r)]
         peer = genl.read_state("wg0", messages, {}).peers[KEY]
         assert (peer.allowed_ips, peer.endpoint, peer.keepalive_s) == (nets, V4, 25)
-        assert genl.read_dump("wg0", messages).peer(KEY) == peer
+        dump = genl.GenlDump("wg0", messages)
+        assert dump.peer(KEY) == peer
+        assert [list(zip(*batch, strict=True)) for batch in dump.packed_peers()] == [
+            [pack_peer(peer)]
+        ]
 
     @pytest.mark.parametrize(
         ("key", "expected"), [(PRESHARED, PRESHARED), (NO_PRESHARED_KEY, None), (None, None)]
@@ -188,7 +193,7 @@ class TestParse:
         messages = [m for r in genl.set_device(FAMILY, "wg0", config) for m in genl.parse(r)]
         peer = genl.read_state("wg0", messages, {}).peers[KEY]
         assert peer.preshared_key == expected
-        assert genl.read_dump("wg0", messages).peer(KEY) == peer
+        assert genl.GenlDump("wg0", messages).peer(KEY) == peer
 
     def test_error_and_done_messages_carry_an_error_code(self) -> None:
         error = struct.pack("=IHHIIi", 36, 2, 0, 5, 0, -19) + bytes(16)
@@ -217,5 +222,5 @@ class TestParse:
         except netlink.FormatError:
             return
         assert all(key == peer.key for key, peer in state.peers.items())
-        dump = genl.read_dump("wg0", list(genl.parse(data)))
+        dump = genl.GenlDump("wg0", list(genl.parse(data)))
         assert all(dump.peer(key) == peer for key, peer in state.peers.items())

@@ -36,12 +36,12 @@ async def test_an_interrupted_dump_returns_listed_peers_and_raises_eagain_for_mi
     dump = await device.dump()
     peer = dump.peer(KEY)
     assert peer is not None
-    assert peer.endpoint == dump.endpoint(KEY) == HOME
-    assert dump.rx_bytes(KEY) == peer.rx_bytes
-    for read in (dump.peer, dump.handshake_s, dump.rx_bytes, dump.endpoint):
-        with pytest.raises(WireGuardError) as caught:
-            read(OTHER)
-        assert caught.value.errno == errno.EAGAIN
+    assert peer.endpoint == HOME
+    assert [batch.keys for batch in dump.packed_peers()] == [(KEY,)]
+    assert not dump.is_complete
+    with pytest.raises(WireGuardError) as caught:
+        dump.peer(OTHER)
+    assert caught.value.errno == errno.EAGAIN
     with pytest.raises(WireGuardError, match="cannot read"):
         await device.read()
     settings = await device.read_settings()

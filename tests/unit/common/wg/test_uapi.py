@@ -8,8 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from support.fakes.interface import pack_peer
 from wgmap.addresses import Endpoint
-from wgmap.wg import uapi
+from wgmap.wg import packed, uapi
 from wgmap.wg.interface import InterfaceConfig, PeerConfig, PeerState, WireGuardError
 from wgmap.wg.keys import KEY_BYTES, NO_PRESHARED_KEY, PresharedKey, PrivateKey, PublicKey
 
@@ -176,8 +177,8 @@ class TestParse:
         state = uapi.parse_state("wg0", answer, {})
         for key, peer in state.peers.items():
             assert dump.peer(key) == peer
-            assert dump.handshake_s(key) == int(peer.last_handshake or 0)
-            assert dump.rx_bytes(key) == peer.rx_bytes
+        rows = [row for batch in dump.packed_peers() for row in zip(*batch, strict=True)]
+        assert rows == list(map(pack_peer, peers))
         assert KEY in state.peers or dump.peer(KEY) is None
 
     def test_a_lazy_dump_finds_each_of_many_peers_at_any_chunk_size(
@@ -211,11 +212,17 @@ class TestParse:
             assert caught.value.errno == errno.EPROTO
         answer = f"public_key={KEY.hex()}\nlast_handshake_time_sec=x\nerrno=0\n\n".encode()
         with pytest.raises(WireGuardError):
-            uapi.parse_dump("wg0", answer).handshake_s(KEY)
+            list(uapi.parse_dump("wg0", answer).packed_peers())
         answer = f"public_key={KEY.hex()}\nendpoint=192.0.2.1:0\nerrno=0\n\n".encode()
         peer = uapi.parse_dump("wg0", answer).peer(KEY)
         assert peer is not None
         assert peer.endpoint is None
+
+    @pytest.mark.parametrize(("zone", "text"), [("lo", "[fe80::1%1]:7"), ("gone", "")])
+    def test_a_zone_is_packed_as_the_number_of_its_interface(self, zone: str, text: str) -> None:
+        answer = f"public_key={KEY.hex()}\nendpoint=[fe80::1%{zone}]:7\nerrno=0\n\n".encode()
+        [batch] = uapi.parse_dump("wg0", answer).packed_peers()
+        assert packed.endpoint_text(batch.endpoints[0]) == text
 
     def test_the_reply_of_an_unconfigured_interface_is_parsed_as_an_empty_state(self) -> None:
         state = uapi.parse_state("wg0", b"errno=0\n\n", {})
