@@ -10,12 +10,12 @@ from statistics import median
 
 from wgmap.protocol.devices import DEVICE_PORT
 from wgmap.protocol.shared_gateways import FIRST_PORT, LAST_PORT, SLOTS
+from wgmap.wg import kernel
 from wgmap.wg.userspace import MAX_PEERS
 from wgmap_agent.config import DataSection
 from wgmap_agent.core.settings import Settings
 from wgmap_agent.gateway.core import MAX_DEVICES
-from wgmap_cluster.config import ETCD_PORT, ControlSection, MeshSection, ServerSection
-from wgmap_cluster.replica.presence import MAX_HEARD, PRESENCE_TICK_S
+from wgmap_cluster.config import ETCD_PORT, ControlSection, MeshSection
 from wgmap_cluster.runtime.rate_limit import TENANT_SHARE
 from wgmap_cluster.setup.api_setup import PORT as API_PORT
 from wgmap_cluster.state.capacity import (
@@ -215,7 +215,7 @@ def _hostile() -> str:
 
 
 def _growth() -> str:
-    results = _Results("growth")
+    results = _Results("growth", top_cases=("revocation", "replica", "servers"))
     comparisons = (
         (
             "a second revocation reaches a subscriber",
@@ -245,6 +245,22 @@ def _growth() -> str:
         sizes = f"{small:,} and {case.rpartition('/')[2].format(large)}"
         rows.append((title, sizes, f"{before:.3g} ms", f"{after:.3g} ms", f"{after / before:.2f}"))
     return results.table(("cost", "with", "first", "second", "ratio"), rows)
+
+
+def _presence() -> str:
+    results = _Results("growth", "presence/")
+    [case] = results.cases
+    parts = {
+        "reading": "reading the dump, every 24 s",
+        "reporting": "reporting to the leader, in 24 s",
+        "judging": "judging three servers' reports, in 24 s",
+        "full sync": "comparing the dump with the tables, and saving the endpoints",
+    }
+    rows = [(title, f"{results.median(case, part):.2f} µs a host") for part, title in parts.items()]
+    rows.append(("all of these", f"{results.median(case, 'load'):.2f} of a core"))
+    memory = f"{results.median(case, 'memory'):,.0f} bytes a host"
+    rows.append(("memory for the interface's peers, their endpoints and a dump", memory))
+    return results.table((f"the leader's replica with {case}", "cost"), rows)
 
 
 def _host_load() -> str:
@@ -684,14 +700,9 @@ def _responders() -> str:
 
 
 def _first_limit() -> str:
-    offline_after_s = ServerSection.model_fields["offline_after_s"].default
     limits = [
         (MAX_PEERS, "wireguard-go holds no more peers", "use the kernel's WireGuard"),
-        (
-            int(MAX_HEARD * offline_after_s / PRESENCE_TICK_S),
-            "presence cannot report all hosts in time",
-            "add a cluster",
-        ),
+        (kernel.MAX_PEERS, "the kernel's WireGuard holds no more peers", "add a cluster"),
         (sizing.replica_limit(SIZED_SERVERS), "the replica's core is full", "add a cluster"),
     ]
     for responders in sizing.RESPONDER_COUNTS:
@@ -852,6 +863,7 @@ SECTIONS: dict[str, Callable[[], str]] = {
     "protocols": _protocols,
     "hostile": _hostile,
     "growth": _growth,
+    "presence": _presence,
     "host-load": _host_load,
     "fleet-pages": _fleet_pages,
     "customers": _customers,
