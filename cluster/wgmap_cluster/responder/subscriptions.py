@@ -42,6 +42,7 @@ class _Subscriber(Struct, gc=False):
     round_began_at: float
     told_at: dict[PeerNumber, float]  # by subject: the last reply or notification about it
     listed: set[PeerNumber] | None = None  # in the pages of a check that is not complete yet
+    last_page: int | None = None  # the hash of that page's subjects, if its check had several
 
 
 class Subscriptions:
@@ -99,11 +100,21 @@ class Subscriptions:
         subscriber = self._by_agent.get(agent.number) or self._add_subscriber(agent, now)
         for subject in listed.keys() - subscriber.told_at.keys():
             self._insert(subject, agent.number, subscriber, listed[subject], now)
-        if is_last_page:
-            self._end_round(agent.number, subscriber, listed.keys(), now)
-        else:
+        if not is_last_page:
             subscriber.listed = subscriber.listed or set()
             subscriber.listed |= listed.keys() & subscriber.told_at.keys()
+            return
+        kept: AbstractSet[PeerNumber] = listed.keys()
+        if subscriber.listed is not None:
+            subscriber.last_page = hash(frozenset(listed))
+        elif subscriber.last_page is not None and subscriber.last_page == hash(frozenset(listed)):
+            # The answer to a last page was lost. Its repeat looks like a whole check, but must not
+            # end the subscriptions of the pages before it.
+            kept = subscriber.told_at.keys()
+        else:
+            subscriber.last_page = None
+        self._end_round(agent.number, subscriber, kept, now)
+        subscriber.listed = None
 
     def on_agent_message(self, agent: PeerNumber, now: float) -> None:
         """End the round of a subscriber that runs, but has sent no check for MAX_ROUND_S."""
@@ -179,7 +190,6 @@ class Subscriptions:
         for subject in unlisted:
             if subscriber.told_at[subject] < kept_since:
                 self.discard(subject, agent)
-        subscriber.listed = None
         subscriber.round_began_at = now
         self._by_agent.move_to_end(agent)
 
