@@ -45,7 +45,7 @@ class Checks:
             return [Send(source, checks.encode(CheckAnswer(check.nonce)))]
         has_policy = agent.tenant in consumer.tables.policies
         with self._budget.policy_time(agent, now) if has_policy else nullcontext():
-            stamps, listed = self._find_stamps(agent, check)
+            stamps, listed = self._find_stamps(agent, check, has_policy=has_policy)
         is_renewed = bool(check.registration) and self._registrations.renew(
             agent, check.registration
         )
@@ -77,7 +77,7 @@ class Checks:
         return check
 
     def _find_stamps(
-        self, agent: Peer, check: Check
+        self, agent: Peer, check: Check, *, has_policy: bool
     ) -> tuple[tuple[bytes, ...], dict[PeerNumber, int]]:
         """Return the stamps of a check's peers, and its subjects with their verdicts' fingerprints.
 
@@ -87,13 +87,17 @@ class Checks:
         about = self._consumer.verdicts.about
         stamps = []
         listed = {SERVER_SET: 0}
+        is_costly = False  # Then the time slice is checked before each further peer.
         for subject in map(self._consumer.tables.served_ids.get, check.peers):
+            if is_costly:
+                self._budget.check_time_slice()
+            is_costly = has_policy  # Even a denial may take long to compute.
             stamp = NO_STAMP
             if subject is not None and subject is not agent and (verdict := about(subject, agent)):
                 fingerprint = hash(verdict)
                 records = answers.cached_records(subject.number, fingerprint)
                 if records is None:
-                    self._budget.check_time_slice()
+                    is_costly = True
                     records = answers.peer_records(subject.number, verdict)
                 if stamp := records.stamp:
                     listed[subject.number] = fingerprint
