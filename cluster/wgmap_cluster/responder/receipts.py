@@ -18,6 +18,7 @@ from wgmap.lisp.messages import MapNotify
 from wgmap.lisp.sync_token import Report
 from wgmap.protocol.timing import ANSWER_TIMEOUT_S
 from wgmap_cluster.responder.actions import Action, Send
+from wgmap_cluster.responder.outbox import acknowledged_part
 from wgmap_cluster.responder.shares import Quota
 from wgmap_cluster.state.rows import Peer
 from wgmap_cluster.stream.messages import Source
@@ -63,47 +64,51 @@ class Receipts:
     def __init__(self, counters: Counter[str]) -> None:
         self._counters = counters
         self._quota = Quota(MAX_AWAITED, TENANT_AWAITED)
-        # By destination and nonce, the oldest first.
+        # By destination and by the hash of nonce and records, the oldest first. The nonce alone is
+        # not unique, because each initiator chooses its own.
         self._awaited = OrderedDict[tuple[PeerNumber, int], _Awaited]()
         self._traced = deque[tuple[float, _Awaited]]()  # each with its deadline
         self._timed_out_at: dict[Pair, float] = {}  # the oldest first
         self._until_sample = 0
         self.latency = Histogram(LATENCY_BUCKETS_S)  # from the notification to its receipt
 
-    def ask(
-        self, destination: Peer, initiator: PeerNumber, nonce: int, now: float, *, is_needed: bool
-    ) -> bool:
-        """Return whether a notification asks for a receipt, and then await that."""
-        if not is_needed:
-            self._until_sample -= 1
-            if self._until_sample > 0:
-                return False
-            self._until_sample = SAMPLE_INTERVAL
-        key = destination.number, nonce
-        if key not in self._awaited:
-            if self._quota.is_full(destination.tenant):
-                return False
-            self._awaited[key] = _Awaited(initiator, destination.tenant, now)
-            self._quota.count(destination.tenant, 1)
+    def is_sampled(self) -> bool:
+        """Count a notification that needs no receipt, and return whether it is the next sample."""
+        self._until_sample -= 1
+        if self._until_sample > 0:
+            return False
+        self._until_sample = SAMPLE_INTERVAL
         return True
 
-    def attach_trace(self, destination: PeerNumber, trace: Trace) -> list[Action]:
-        """Arrange to tell a traced lookup's sender when its destination acknowledges.
+    def expect(
+        self,
+        destination: Peer,
+        initiator: PeerNumber,
+        notification: bytes,
+        trace: Trace | None,
+        now: float,
+    ) -> bool:
+        """Await the receipt of an encoded notification; return False if the table is full.
 
-        If no receipt is awaited, the message to the sender is returned at once. Destination 0
-        means that the lookup notified nobody.
+        A trace is reported with the receipt, or else after TRACE_TIMEOUT_S.
         """
-        awaited = self._awaited.get((destination, trace.nonce))
+        key = destination.number, hash(acknowledged_part(notification))
+        awaited = self._awaited.get(key)
         if awaited is None:
-            return [trace.report(notified=bool(destination))]
-        if awaited.trace is None:
-            self._traced.append((trace.received_at + TRACE_TIMEOUT_S, awaited))
-        awaited.trace = trace
-        return []
+            if self._quota.is_full(destination.tenant):
+                return False
+            awaited = _Awaited(initiator, destination.tenant, now)
+            self._awaited[key] = awaited
+            self._quota.count(destination.tenant, 1)
+        if trace is not None:
+            if awaited.trace is None:
+                self._traced.append((trace.received_at + TRACE_TIMEOUT_S, awaited))
+            awaited.trace = trace
+        return True
 
-    def on_ack(self, destination: PeerNumber, nonce: int, now: float) -> list[Action] | None:
+    def on_ack(self, destination: PeerNumber, ack: bytes, now: float) -> list[Action] | None:
         """Record a Map-Notify-Ack, and return the report of its trace; None if it is no receipt."""
-        awaited = self._awaited.pop((destination, nonce), None)
+        awaited = self._awaited.pop((destination, hash(acknowledged_part(ack))), None)
         if awaited is None:
             return None
         self._quota.count(awaited.tenant, -1)
