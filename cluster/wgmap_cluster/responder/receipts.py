@@ -6,6 +6,7 @@ traced lookup, of a repeated one, whose destination may be unreachable, and of a
 """
 
 from collections import Counter, OrderedDict, deque
+from collections.abc import Container
 from math import inf
 from typing import NamedTuple, TypeAlias
 
@@ -115,6 +116,11 @@ class Receipts:
         self._counters["notification.acknowledged"] += 1
         self.latency.observe(now - awaited.sent_at)
         return _report(awaited, acknowledged_at=now)
+
+    def forget(self, destinations: Container[PeerNumber]) -> None:
+        """Stop awaiting the receipts of removed peers, whose silence is no fault."""
+        for key in [key for key in self._awaited if key[0] in destinations]:
+            self._quota.count(self._awaited.pop(key).tenant, -1)
 
     def tick(self, now: float) -> list[Action]:
         """Give up the receipts that are overdue, and report their traces."""
