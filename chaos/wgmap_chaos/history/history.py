@@ -139,6 +139,10 @@ class History:
         """Return the faults that were injected together in one numbered round of the chaos run."""
         return [fault for fault in self.faults if fault.round == number]
 
+    def name_of(self, number: int) -> str:
+        """Return the name of a round, which consists of those of its faults."""
+        return " + ".join(fault.name for fault in self.faults_of(number))
+
     def effects_of(self, number: int) -> list[Effect]:
         """Return the damage that each fault of one round of the chaos run is allowed to cause."""
         return [fault.effect for fault in self.faults_of(number)]

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import NamedTuple, TypeAlias
 
 from wgmap_chaos.checkers import progress
+from wgmap_chaos.history import lateness
 from wgmap_chaos.history.history import History
 from wgmap_chaos.history.packets import PacketLog
 from wgmap_chaos.history.records import (
@@ -74,10 +75,12 @@ class Summary:
 
 
 def timings(history: History) -> list[Timing]:
-    """Return the durations of all operations. None of them is part of a verdict."""
+    """Return the durations of the operations, unless a fleet was behind. No verdict uses them."""
+    untimed = lateness.Untimed(history)
     spans = defaultdict[str, list[Span]](list)
     for operation, span in itertools.chain(_operations(history), _effects(history)):
-        spans[operation].append(span)
+        if not untimed.overlaps(*span):
+            spans[operation].append(span)
     waits = cpu_waits(history)
     rows = []
     for operation, all_spans in sorted(spans.items()):
@@ -183,10 +186,14 @@ def rates(calls: Iterable[Call], begun: float, step_s: float) -> list[tuple[floa
     return [(step * step_s, counts[step] / step_s) for step in range(last + 1)]
 
 
-def gaps(history: History) -> list[Gap]:
-    """Return how long each service was out in each round of faults."""
+def gaps(history: History) -> dict[Round, Gap]:
+    """Return how long each service was out in each round of faults, unless a fleet was behind."""
     answers = {op: sorted(_answer_times(history, op)) for op in CLIENT_OPS}
-    return [_gap(history, played, answers) for played in history.rounds if played.number]
+    return {
+        played: _gap(history, played, answers)
+        for played in history.rounds
+        if played.number and not lateness.is_behind(history, played)
+    }
 
 
 def _answer_times(history: History, op: Op) -> Iterator[float]:
@@ -207,7 +214,7 @@ def _gap(history: History, played: Round, answers: dict[Op, list[float]]) -> Gap
     silences = [_longest_loss_s(log, since, until) for log in data_flows(history)]
     late = [each.by_s for each in history.lates if each.who != CROWD and since <= each.at <= until]
     return Gap(
-        " + ".join(fault.name for fault in history.faults_of(played.number)),
+        history.name_of(played.number),
         max(late, default=0.0),
         _longest_outage_s(answers[Op.LOOKUP], since, until),
         _longest_outage_s(answers[Op.REGISTER], since, until),

@@ -2,17 +2,16 @@
 
 import itertools
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from wgmap_chaos.checkers.subscriptions import all_subscribed_after_s
+from wgmap_chaos.history import lateness
 from wgmap_chaos.history.history import History
-from wgmap_chaos.history.records import CROWD, Round
+from wgmap_chaos.history.records import Round
 from wgmap_chaos.report import figures
 
 BEFORE_S = 5.0  # the period before a fault whose load is shown for comparison
-# A crowd that is later than this no longer acts as agents do: they give up on a server after 1 s.
-BEHIND_S = 1.0
 
 
 class Interval(NamedTuple):
@@ -44,16 +43,24 @@ class Burden:
 
 @dataclass(frozen=True, slots=True)
 class FleetRound:
-    """A fleet's figures for one round of faults. Times are in seconds; None if not observed."""
+    """A fleet's figures for one round of faults. Times are in seconds; None if not observed.
+
+    If the crowd fell behind, the round has none of the figures after ``crowd_late_s``.
+    """
 
     number: int
     fault: str
     victims: tuple[str, ...]
-    pause_s: float | None  # the longest time without an answer to a lookup
-    fewest_subscribed: float | None  # the share of the hosts
-    subscribed_after_s: float | None  # from the heal, until all hosts were
     crowd_late_s: float  # the longest delay of the crowd's own timers
-    servers: tuple[Burden, ...]
+    pause_s: float | None = None  # the longest time without an answer to a lookup
+    fewest_subscribed: float | None = None  # the share of the hosts
+    subscribed_after_s: float | None = None  # from the heal, until all hosts were
+    servers: tuple[Burden, ...] = ()
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the crowd fell behind its timers, so that the round gives no times."""
+        return self.crowd_late_s > lateness.BEHIND_S
 
 
 def intervals(history: History, server: str) -> list[Interval]:
@@ -82,14 +89,24 @@ def rounds(history: History) -> list[FleetRound]:
     if history.run.fleet is None:
         return []
     loads = {server: intervals(history, server) for server in history.run.server_names}
-    played = (each for each in history.rounds if each.number)
     gaps = figures.gaps(history)
-    return [_round(history, each, gap, loads) for each, gap in zip(played, gaps, strict=True)]
+    return [_round(history, each, gaps.get(each), loads) for each in history.rounds if each.number]
 
 
 def _round(
-    history: History, played: Round, gap: figures.Gap, loads: dict[str, list[Interval]]
+    history: History, played: Round, gap: figures.Gap | None, loads: dict[str, list[Interval]]
 ) -> FleetRound:
+    samples = [each for each in history.subscribed if played.begun <= each.time <= played.ended]
+    effects = history.effects_of(played.number)
+    victims = [host for effect in effects for host in effect.down or effect.targets]
+    untimed = FleetRound(
+        number=played.number,
+        fault=history.name_of(played.number),
+        victims=tuple(host for host in loads if host in victims),
+        crowd_late_s=lateness.worst_s(history, played),
+    )
+    if gap is None:
+        return untimed
     hold, recovery = (stage for stage in history.stages if stage.round == played.number)
     periods = (
         (played.begun - BEFORE_S, played.begun),
@@ -100,21 +117,11 @@ def _round(
     for server, load in loads.items():
         messages, cores = zip(*(_mean(load, *period) for period in periods), strict=True)
         burdens.append(Burden(server, Phases(*messages), Phases(*cores)))
-    shares = [
-        sample.subscribed / sample.hosts
-        for sample in history.subscribed
-        if played.begun <= sample.time <= played.ended
-    ]
-    effects = history.effects_of(played.number)
-    victims = [host for effect in effects for host in effect.down or effect.targets]
-    return FleetRound(
-        number=played.number,
-        fault=gap.fault,
-        victims=tuple(host for host in loads if host in victims),
+    return replace(
+        untimed,
         pause_s=gap.lookups,
-        fewest_subscribed=min(shares, default=None),
+        fewest_subscribed=min((each.subscribed / each.hosts for each in samples), default=None),
         subscribed_after_s=all_subscribed_after_s(history, recovery.begun),
-        crowd_late_s=_worst_lateness_s(history, played),
         servers=tuple(burdens),
     )
 
@@ -128,12 +135,3 @@ def _mean(loads: Sequence[Interval], since: float, until: float) -> tuple[float,
         messages += overlap_s * load.messages_per_s
         cpu_s += overlap_s * load.cores
     return (messages / seconds, cpu_s / seconds) if seconds else (0.0, 0.0)
-
-
-def _worst_lateness_s(history: History, played: Round) -> float:
-    delays = (
-        late.by_s
-        for late in history.lates
-        if late.who == CROWD and late.at <= played.ended and played.begun <= late.at + late.by_s
-    )
-    return max(delays, default=0.0)

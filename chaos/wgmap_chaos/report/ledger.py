@@ -54,7 +54,7 @@ def entry(history: History, results: Sequence[Result]) -> Entry:
         calls=len(history.calls),
         results=checked,
         broke_off="".join(abort.error.partition("\n")[0] for abort in history.aborts),
-        gaps=tuple(figures.gaps(history)),
+        gaps=tuple(figures.gaps(history).values()),
         fleet=tuple(fleet.rounds(history)),
     )
 

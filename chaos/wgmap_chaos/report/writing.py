@@ -11,6 +11,7 @@ from pathlib import Path
 
 from wgmap_chaos.checkers.result import Result, verdict_of
 from wgmap_chaos.history.history import History
+from wgmap_chaos.history.lateness import BEHIND_S
 from wgmap_chaos.history.records import Run
 from wgmap_chaos.report import figures, fleet, ledger
 from wgmap_chaos.report.fleet import FleetRound, Phases
@@ -20,6 +21,7 @@ PAGE = "report.html"
 SUMMARY = "summary.md"
 PLOT = "over-time.png"
 Table = Sequence[Sequence[str]]  # the first row is the header
+NOT_TIMED = "not timed"
 MAX_SHOWN = 10  # violations of one round
 _STYLE = (
     "body{font:15px sans-serif;max-width:1200px;margin:2em auto;padding:0 1em}"
@@ -215,31 +217,34 @@ def _gaps(gaps: Iterable[figures.Gap]) -> Table:
     return [header, *rows]
 
 
-def _fleet_tables(rounds: Sequence[FleetRound]) -> tuple[Table, Table]:
+def _fleet_tables(rounds: Sequence[FleetRound]) -> list[Table]:
     """Return the table of the hosts' service in each round, and that of the servers' load."""
-    hosts = [("round", "lookups' pause", "fewest subscribed", "all subscribed after", "crowd late")]
-    servers = [
-        ("before / during / after", "load", *(burden.server for burden in rounds[0].servers))
-    ]
-    for each in rounds:
+    header = ("round", "crowd late", "lookups' pause", "fewest subscribed", "all subscribed after")
+    tables: list[Table] = [[header, *map(_service_row, rounds)]]
+    if timed := [each for each in rounds if not each.is_behind]:
+        rows = [("before / during / after", "load", *(each.server for each in timed[0].servers))]
+        for each in timed:
+            messages = (_phases(burden.messages_per_s) for burden in each.servers)
+            cpu = (_phases(burden.cores, 100) for burden in each.servers)
+            rows.append((f"{each.number}: {each.fault}", "messages/s", *messages))
+            rows.append(("", "CPU %", *cpu))
+        tables.append(rows)
+    return tables
+
+
+def _service_row(played: FleetRound) -> Sequence[str]:
+    name = f"{played.number}: {played.fault} ({', '.join(played.victims)})"
+    conditions = name, f"{played.crowd_late_s:.2f} s"
+    if played.is_behind:
+        return (*conditions, *3 * [NOT_TIMED])
+    fewest = played.fewest_subscribed
+    return (
+        *conditions,
+        "" if played.pause_s is None else f"{played.pause_s:.2f} s",
         # Rounding down, so that 100 % means every host.
-        fewest = (
-            None if each.fewest_subscribed is None else math.floor(100 * each.fewest_subscribed)
-        )
-        hosts.append(
-            (
-                f"{each.number}: {each.fault} ({', '.join(each.victims)})",
-                "" if each.pause_s is None else f"{each.pause_s:.2f} s",
-                "" if fewest is None else f"{fewest} %",
-                "never" if each.subscribed_after_s is None else f"{each.subscribed_after_s:.0f} s",
-                f"{each.crowd_late_s:.2f} s",
-            )
-        )
-        messages = (_phases(burden.messages_per_s) for burden in each.servers)
-        cpu = (_phases(burden.cores, 100) for burden in each.servers)
-        servers.append((f"{each.number}: {each.fault}", "messages/s", *messages))
-        servers.append(("", "CPU %", *cpu))
-    return hosts, servers
+        "" if fewest is None else f"{math.floor(100 * fewest)} %",
+        "never" if played.subscribed_after_s is None else f"{played.subscribed_after_s:.0f} s",
+    )
 
 
 def _phases(phases: Phases, factor: float = 1) -> str:
@@ -249,13 +254,13 @@ def _phases(phases: Phases, factor: float = 1) -> str:
 
 def _punctuality(rounds: Sequence[FleetRound]) -> str:
     """Say whether the simulated hosts kept to their timers, and so made the claimed load."""
-    behind = [f"{each.number}" for each in rounds if each.crowd_late_s > fleet.BEHIND_S]
+    behind = [f"{each.number}" for each in rounds if each.is_behind]
     if not behind:
-        return f"The crowd kept to its timers within {fleet.BEHIND_S:g} s."
+        return f"The crowd kept to its timers within {BEHIND_S:g} s."
     return (
-        f"The crowd FELL BEHIND its timers by more than {fleet.BEHIND_S:g} s in round"
-        f" {', '.join(behind)}. The load was then lower than claimed, and times are too long:"
-        " use an idle machine, or fewer HOSTS."
+        f"The crowd FELL BEHIND its timers by more than {BEHIND_S:g} s in round"
+        f" {', '.join(behind)}. The load was then lower than claimed, so the report has no times"
+        " of that: use an idle machine, or fewer HOSTS."
     )
 
 
@@ -268,7 +273,7 @@ def findings(history: History, results: Sequence[Result]) -> list[str]:
         for text, at in result.violations:
             by_round[_round_at(history, at)].append(f"{result.checker}: {text}")
     for number, texts in sorted(by_round.items()):
-        names = " + ".join(fault.name for fault in history.faults_of(number))
+        names = history.name_of(number)
         lines.append(f"round {number} failed: {names}" if number else "in no particular round:")
         lines += [f"    {text}" for text in texts[:MAX_SHOWN]]
         if len(texts) > MAX_SHOWN:

@@ -13,6 +13,7 @@ from random import Random
 from wgmap.clock import now
 from wgmap_chaos.checkers import progress, subscriptions
 from wgmap_chaos.checkers.progress import Expectation
+from wgmap_chaos.history import lateness
 from wgmap_chaos.history.file import Recorder
 from wgmap_chaos.history.records import Fault, Round, Stage
 from wgmap_chaos.lab.errors import StuckError
@@ -23,6 +24,7 @@ from wgmap_chaos.run.schedule import PlannedRound
 POLL_S = 0.5
 MAX_NAMED_HOSTS = 5
 LAST_LOOK_S = 10.0  # at a lab that is stuck, so that the report names only the broken flows
+BEHIND = "the crowd fell behind its timers"
 WITHOUT_FAULTS = PlannedRound(0, ())
 
 
@@ -65,11 +67,18 @@ class Rounds:
         await self._converge(deadline)
         missing = await self._wait_for_effects(healed, deadline, is_hold=False)
         is_subscribed = bool(missing) or await self._wait_for_subscriptions(healed)
-        self._record(Round(number=planned.number, begun=begun, ended=now()))
+        played = Round(number=planned.number, begun=begun, ended=now())
+        self._record(played)
+        is_behind = lateness.is_behind(self._history, played)
+        remark = f"; {BEHIND}" if is_behind else ""
         if missing:
-            raise StuckError(f"no recovery within {STUCK_S:.0f} s: {progress.describe(missing[0])}")
+            problem = progress.describe(missing[0])
+            raise StuckError(f"no recovery within {STUCK_S:.0f} s: {problem}{remark}")
         if not is_subscribed:
-            raise StuckError(f"not all hosts were subscribed within {subscriptions.BOUND_S:.0f} s")
+            bound_s = subscriptions.BOUND_S
+            raise StuckError(f"not all hosts were subscribed within {bound_s:.0f} s{remark}")
+        if is_behind:
+            return f"{line}, recovered; not timed, because {BEHIND}"
         return f"{line}, recovered in {now() - healed:.0f} s"
 
     async def _disturb(self, planned: PlannedRound) -> str:

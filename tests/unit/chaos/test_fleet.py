@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from dataclasses import astuple
 from itertools import product
+from math import isnan
 from pathlib import Path
 
 import pytest
@@ -17,7 +18,7 @@ from wgmap_chaos.checkers.result import Result
 from wgmap_chaos.history.history import History
 from wgmap_chaos.history.records import CROWD, Late, Op, Record, ServerLoad, Subscribed
 from wgmap_chaos.lab.topology import Engine
-from wgmap_chaos.report import fleet, ledger, writing
+from wgmap_chaos.report import figures, fleet, ledger, plots, writing
 from wgmap_chaos.run import scenario
 from wgmap_chaos.run.fleet import Machine
 from wgmap_chaos.run.schedule import Schedule
@@ -117,7 +118,7 @@ def played() -> History:
         subscribed(lambda at: 101 if 100 < at < 185 else 200),
         [call(Op.LOOKUP, at) for at in range(300) if not 103 < at < 106],
         Late(who=CROWD, at=120, by_s=0.25),
-        Late(who=CROWD, at=50, by_s=9.0),  # before the round
+        Late(who=CROWD, at=-20, by_s=9.0),  # before the rounds
         Late(who="probe of lookup", at=120, by_s=9.0),
         run=FLEET_RUN,
     )
@@ -146,16 +147,58 @@ def test_what_a_frozen_server_serves_afterwards_does_not_count_as_load_while_it_
 
 def test_the_terminal_shows_the_pause_the_subscriptions_and_the_load(played: History) -> None:
     text = " ".join(writing.Report(played, checkers.check(played)).text().split())
-    assert "1: a fault (ms3) 3.00 s 50 % 30 s 0.25 s" in text
+    assert "1: a fault (ms3) 0.25 s 3.00 s 50 % 30 s" in text
     assert "messages/s 30 / 60 / 30 30 / 30 / 30 30 / 0 / 29 CPU % 3 / 6 / 3" in text
     assert "The crowd kept to its timers" in text
 
 
-def test_the_report_says_when_the_crowd_fell_behind(played: History) -> None:
-    played.add(Late(who=CROWD, at=130, by_s=1.5))
-    assert (
-        "FELL BEHIND its timers by more than 1 s in round 1." in writing.Report(played, []).text()
+def behind_in_the_first_of_two_rounds(by_s: float = 1.5) -> History:
+    """Return a run whose lookups take 7 s in round 1, and 0.1 s otherwise."""
+    return history(
+        rounds(SERVER_DOWN, SERVER_DOWN),
+        *(readings(server, lambda _: 30) for server in FLEET_RUN.server_names),
+        subscribed(lambda at: 101 if 0 < at % 100 < 85 else 200),
+        [call(Op.LOOKUP, at, ended=at + (7 if 100 < at < 190 else 0.1)) for at in range(300)],
+        Late(who=CROWD, at=130, by_s=by_s),
+        run=FLEET_RUN,
     )
+
+
+@pytest.mark.parametrize(("by_s", "timed", "worst_s"), [(1.0, [1, 2], 7), (1.5, [2], 0.1)])
+def test_a_round_in_which_the_crowd_fell_behind_is_in_no_figure(
+    by_s: float, timed: list[int], worst_s: float
+) -> None:
+    made = behind_in_the_first_of_two_rounds(by_s)
+    timings = {timing.operation: timing for timing in figures.timings(made)}
+    assert timings["lookup"].worst_s == pytest.approx(worst_s)
+    assert timings["recovery"].count == len(timed)
+    entry = ledger.entry(made, [])
+    assert len(entry.gaps) == len(timed)
+    for figure in ("pause_s", "fewest_subscribed", "subscribed_after_s", "servers"):
+        assert [each.number for each in entry.fleet if getattr(each, figure)] == timed
+
+
+def test_the_report_says_why_a_round_has_no_times() -> None:
+    text = " ".join(writing.Report(behind_in_the_first_of_two_rounds(), []).text().split())
+    assert "1.50 s not timed not timed not timed 2: a fault (ms3)" in text
+    assert "1: a fault messages/s" not in text
+    assert "2: a fault messages/s" in text
+    assert "FELL BEHIND its timers by more than 1 s in round 1." in text
+
+
+def test_a_run_whose_every_round_fell_behind_still_has_a_report(played: History) -> None:
+    played.add(Late(who=CROWD, at=130, by_s=1.5))
+    assert "messages/s" not in writing.Report(played, []).text()
+
+
+@pytest.mark.slow
+def test_no_panel_of_the_picture_has_a_point_in_a_round_that_fell_behind() -> None:
+    panels = plots.draw(behind_in_the_first_of_two_rounds()).axes
+    for panel in panels:
+        points = (zip(*line.get_data(), strict=True) for line in panel.get_lines())
+        times = [time for line in points for time, value in line if not isnan(value)]
+        assert {time // 100 for time in times} & {1, 2} == {2}
+    assert [text.get_text() for text in panels[-1].texts] == [plots.BEHIND]
 
 
 @pytest.mark.slow
@@ -182,6 +225,6 @@ def test_only_a_run_that_held_is_published_and_the_rest_of_the_guide_stays(
     ledger.write(tmp_path / ledger.NAME, ledger.entry(played, [Result("health", 1, "samples")]))
     publish_chaos.publish(tmp_path, tmp_path)
     published, rest = guide.read_text().split("<!-- /fleet -->")
-    assert "| 1: a fault (ms3) | 3.00 s | 50 % | 30 s |" in published
+    assert "| 1: a fault (ms3) | 0.25 s | 3.00 s | 50 % | 30 s |" in published
     assert before.endswith(rest)
     assert (tmp_path / "pictures/chaos-fleet.png").read_text() == "a picture"

@@ -113,7 +113,7 @@ def test_the_report_counts_tunnel_resets_across_restarts_and_only_unprovoked_ele
 
 
 def test_outages_are_computed_separately_for_each_round(played: History) -> None:
-    first, second = figures.gaps(played)
+    first, second = figures.gaps(played).values()
     assert (first.lookups, first.contacts, first.flows) == pytest.approx((5, math.inf, 6))
     assert (first.registers, second.contacts, second.flows) == (None, None, 0.0)
     (both,) = figures.summaries([first, second])
@@ -127,7 +127,7 @@ def test_outages_are_computed_only_from_probe_calls_if_the_run_had_probes(played
         played.add(call(Op.LOOKUP, at, who="p1"))
     played.add(Late(who="probe of lookup", at=104.0, by_s=0.3))
     played.add(Late(who="probe of lookup", at=90.0, by_s=9.0))  # before the round
-    first, second = figures.gaps(played)
+    first, second = figures.gaps(played).values()
     assert (first.lookups, first.late) == pytest.approx((2.5, 0.3))
     assert (second.lookups, second.late) == (None, 0.0)
 

@@ -15,7 +15,7 @@ from wgmap_chaos.checkers import progress, subscriptions
 from wgmap_chaos.faults.fault import FaultType
 from wgmap_chaos.history.effect import Effect
 from wgmap_chaos.history.file import Recorder
-from wgmap_chaos.history.records import Op, Subscribed
+from wgmap_chaos.history.records import CROWD, Late, Op, Subscribed
 from wgmap_chaos.lab.errors import LabError, StuckError
 from wgmap_chaos.run import rounds
 from wgmap_chaos.run.schedule import PlannedRound
@@ -106,7 +106,19 @@ async def test_a_fleets_round_ends_only_when_all_hosts_are_subscribed(player: Pl
     await asyncio.sleep(0.05)  # the window in which the round must not end
     assert not history.rounds
     player.recorder.add(Subscribed(time=now(), hosts=200, subscribed=200))
-    assert "recovered" in await task
+    assert "recovered in" in await task
+
+
+async def test_a_round_in_which_the_fleet_fell_behind_prints_no_time_of_recovery(
+    player: Player,
+) -> None:
+    history = player.recorder.history
+    history.runs[0] = FLEET_RUN
+    task = player.play(player.fault("kill", NO_QUORUM))
+    await eventually(lambda: len(history.stages) == 2)
+    player.recorder.add(Late(who=CROWD, at=now() - 2, by_s=2))
+    player.recorder.add(Subscribed(time=now(), hosts=200, subscribed=200))
+    assert (await task).endswith("recovered; not timed, because the crowd fell behind its timers")
 
 
 async def test_a_fleet_that_is_not_subscribed_within_the_bound_is_stuck(
