@@ -86,6 +86,7 @@ class Action(StrEnum):
     REVALIDATE = auto()  # Ask the quorum for the peer's mapping; the peer is notified as well.
     WAKE = auto()  # Set the endpoint again and send a keepalive, from which the peer learns ours.
     CHECK_NAT = auto()  # Find out whether our own NAT has changed.
+    WATCH_NAT = auto()  # Let the servers tell us if it has; they stay silent otherwise.
 
 
 _SET_UP = (Phase.PENDING,)
@@ -105,7 +106,7 @@ TABLE: dict[Event, tuple[tuple[Phase | Action, ...], ...]] = {
     Event.KIND: ((), (Action.RESET,), (Action.RESET,), _RECONTACT),
     Event.QUIET: ((), (), (), (Action.REVALIDATE, Action.CHECK_NAT)),
     Event.LOST: ((), (), (), _RECONTACT),
-    Event.PAUSED: ((), (), (), (Action.WAKE, Action.CHECK_NAT)),
+    Event.PAUSED: ((), (), (), (Action.WAKE, Action.WATCH_NAT)),
     Event.EXPIRED: ((), (), (), (Phase.IDLE,)),
     Event.MOVED: ((), (), (), (Action.WAKE,)),
     Event.TIMEOUT: (_CLOSE, _CLOSE, (Action.RETRY,), ()),
@@ -254,6 +255,10 @@ class Tunnel:
             resets_alone=self.handshake.resets_alone,
             kind=self.protection.kind if self.phase is Phase.UP else None,
         )
+
+    def awaits_peer(self) -> bool:
+        """Return whether the tunnel is being set up, and the peer's agent has sent nothing yet."""
+        return self.phase is Phase.PENDING and self.heard_at < self.since
 
     def is_silent(self, now: float) -> bool:
         """Return whether the tunnel is up, but data has had no reply for ``quiet_s``."""
