@@ -25,7 +25,7 @@ from bench.samples import NotPublishedError, Series, group, read_published
 from wgmap.protocol.shared_gateways import SEATS
 from wgmap_agent.core.control.registration import MAX_RETRY_S
 from wgmap_agent.shared_gateway.placement import MAX_TENANTS_PER_WORKER
-from wgmap_chaos.run.fleet import CONTACTS_PER_HOUR, MOVES_PER_DAY, RENEWALS_PER_HOUR
+from wgmap_chaos.run.fleet import CONTACTS_PER_HOUR, MOVES_PER_DAY, PEERS
 
 SMALL_RUN = 1_000  # agents
 LARGE_RUN = 20_000
@@ -36,7 +36,7 @@ ENGINES = ("embedded", "etcd")  # likewise
 RESPONDER_COUNTS = (1, 2, 4)  # in ``responders``
 
 # An average agent's rates are those of the scenario ``fleet``.
-PEERS = 20  # to which it has a tunnel at any time; half of them stay for hours, and are renewed
+RENEWALS_PER_HOUR = 20  # of mappings: half of its peers stay for hours
 # The part of a dead server's subscriptions that are replaced in the busiest minute, as seen by the
 # busiest survivor. ``tests/sim/test_server_load.py`` checks it.
 REPLACED_IN_A_MINUTE = 0.7

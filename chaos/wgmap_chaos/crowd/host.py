@@ -129,6 +129,10 @@ class Host:
         name_of = self._environment.name_of
         return {name_of(server.info): server.incarnation for server in self._core.servers.all}
 
+    def mapping_of(self, peer: Identity) -> types.Mapping | None:
+        """Return the mapping that the host holds of another, if that is an active peer."""
+        return self._peers.mapping_at(host_prefix(peer.eids[0]))
+
     def is_subscribed_at(self, live: Mapping[str, bytes]) -> bool:
         """Return whether the list of servers and each active peer have a subscription.
 

@@ -22,6 +22,10 @@ class ActivePeers:
     def __len__(self) -> int:
         return len(self._mappings)
 
+    def mapping_at(self, prefix: IPNetwork) -> Mapping | None:
+        """Return the mapping of the active peer that has a prefix."""
+        return next((each for each in self._mappings.values() if prefix in each.prefixes), None)
+
     def apply(
         self, now: float, update: MappingUpdate, server: Server | None, active_s: float
     ) -> None:
@@ -47,9 +51,8 @@ class ActivePeers:
 
     def on_unknown_prefix(self, now: float, prefix: IPNetwork) -> None:
         """Remove the peer that had a prefix for which an authoritative reply has no mapping."""
-        for mapping in list(self._mappings.values()):
-            if prefix in mapping.prefixes:
-                self._remove(now, mapping.peer_id)
+        if mapping := self.mapping_at(prefix):
+            self._remove(now, mapping.peer_id)
 
     def on_expired(self, now: float, key: PublicKey) -> None:
         """Remove the peer whose mapping no server has confirmed in time."""

@@ -57,7 +57,7 @@ class _Record(BaseModel):
 class Fleet(_Record):
     """The further parameters of a run whose simulated clients stand for an ISP's hosts."""
 
-    tenants: int
+    tenants: int  # with the default one
     responders: int  # of each server
     contacts_per_hour: float  # of each host
     moves_per_day: float
@@ -262,6 +262,8 @@ class Subscribed(_Record):
     time: float
     hosts: int  # that were enrolled before the first round, without the revoked ones
     subscribed: int  # those of them that count
+    peers: int = 0  # that all these hosts hold together
+    fewest_peers: int = 0  # of any of them
 
 
 class NameQuery(_Record):

@@ -51,6 +51,8 @@ class FleetRound:
     number: int
     fault: str
     victims: tuple[str, ...]
+    mean_peers: float  # that a host held, when that was lowest
+    fewest_peers: int  # that any host held
     crowd_late_s: float  # the longest delay of the crowd's own timers
     pause_s: float | None = None  # the longest time without an answer to a lookup
     fewest_subscribed: float | None = None  # the share of the hosts
@@ -103,6 +105,8 @@ def _round(
         number=played.number,
         fault=history.name_of(played.number),
         victims=tuple(host for host in loads if host in victims),
+        mean_peers=min((each.peers / each.hosts for each in samples), default=0.0),
+        fewest_peers=min((each.fewest_peers for each in samples), default=0),
         crowd_late_s=lateness.worst_s(history, played),
     )
     if gap is None:

@@ -219,7 +219,7 @@ def _gaps(gaps: Iterable[figures.Gap]) -> Table:
 
 def _fleet_tables(rounds: Sequence[FleetRound]) -> list[Table]:
     """Return the table of the hosts' service in each round, and that of the servers' load."""
-    header = ("round", "crowd late", "lookups' pause", "fewest subscribed", "all subscribed after")
+    header = ("round", "peers: mean / fewest", "crowd late", "lookups' pause", "fewest subscribed", "all subscribed after")
     tables: list[Table] = [[header, *map(_service_row, rounds)]]
     if timed := [each for each in rounds if not each.is_behind]:
         rows = [("before / during / after", "load", *(each.server for each in timed[0].servers))]
@@ -234,7 +234,8 @@ def _fleet_tables(rounds: Sequence[FleetRound]) -> list[Table]:
 
 def _service_row(played: FleetRound) -> Sequence[str]:
     name = f"{played.number}: {played.fault} ({', '.join(played.victims)})"
-    conditions = name, f"{played.crowd_late_s:.2f} s"
+    peers = f"{played.mean_peers:.1f} / {played.fewest_peers}"
+    conditions = name, peers, f"{played.crowd_late_s:.2f} s"
     if played.is_behind:
         return (*conditions, *3 * [NOT_TIMED])
     fewest = played.fewest_subscribed

@@ -8,11 +8,11 @@ import psutil
 from wgmap.wg.userspace import MAX_PEERS
 
 # The assumed behaviour of an average agent, here and in the sizing.
+PEERS = 20  # to which it has a tunnel at any time
 CONTACTS_PER_HOUR = 20
-RENEWALS_PER_HOUR = 20  # of mappings
 MOVES_PER_DAY = 2
 
-HOSTS_PER_TENANT = 3
+HOSTS_PER_TENANT = 25  # A host can still have all its peers after a few revocations.
 MIN_HOSTS = 3_000
 HOSTS_PER_CORE = 1_500  # The cores carry all servers, and the crowd too.
 HOSTS_PER_GB = 1_500  # A host takes about 0.3 MB in three servers and the crowd; half stays free.
@@ -42,14 +42,16 @@ class Machine(NamedTuple):
 def complete(given: dict[str, float], machine: Machine) -> dict[str, float]:
     """Return the given keys of ``[load]``, and a fleet's size and rates where they are missing.
 
-    If only the hosts or only the tenants are given, the others follow them.
+    If only the hosts or only the tenants are given, the others follow them. ``tenants`` does not
+    count the default tenant, which has its share of the hosts too.
     """
-    hosts = given.get("clients", HOSTS_PER_TENANT * given.get("tenants", 0) or machine.hosts)
+    by_tenants = HOSTS_PER_TENANT * (given["tenants"] + 1) if "tenants" in given else machine.hosts
+    hosts = given.get("clients", by_tenants)
     defaults = {
         "clients": hosts,
-        "tenants": hosts // HOSTS_PER_TENANT,
-        # A run ends before any mapping expires. A renewal costs half as much as a contact.
-        "contacts_per_hour": CONTACTS_PER_HOUR + RENEWALS_PER_HOUR / 2,
+        "tenants": max(1, hosts // HOSTS_PER_TENANT - 1),
+        "peers": PEERS,
+        "contacts_per_hour": CONTACTS_PER_HOUR,
         "moves_per_day": MOVES_PER_DAY,
     }
     return defaults | given

@@ -109,6 +109,7 @@ class Load:
             tenants=[0, *await client_host.add_tenants(self._lab, load.tenants)],
             clients=load.clients,
             askers=load.askers,
+            peers=load.peers,
             registers=load.registers,
             lookups=load.lookups,
             refreshes=load.refreshes,

@@ -13,8 +13,13 @@ from wgmap_chaos.lab.observation import wireguard_pids
 from wgmap_cluster.stream.messages import sum_counters
 
 INTERVAL_S = 1.0
-# A responder's counters of the messages that hosts send when they move, look up and are notified.
-MESSAGES = ("lookup.received", "registration.received", "notification.acknowledged")
+# A responder's counters of the messages that hosts send.
+MESSAGES = (
+    "check.received",
+    "lookup.received",
+    "registration.received",
+    "notification.acknowledged",
+)
 
 
 async def measure_servers(lab: Lab, record: Callable[[Record], None]) -> None:

@@ -129,7 +129,7 @@ class Runner:
         # A run of only some rounds must reach a proportional part of the minimum counts.
         owed = {name: int(count * self._share) for name, count in self._scenario.minimums.items()}
         fleet = Fleet(
-            tenants=load.tenants,
+            tenants=load.tenants + 1,
             responders=settings.responders,
             contacts_per_hour=load.contacts_per_hour,
             moves_per_day=load.moves_per_day,

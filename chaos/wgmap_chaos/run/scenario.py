@@ -78,8 +78,10 @@ class LoadSection(Section):
     # The clients that send ``lookups`` and ``refreshes``; each tenant has at least one.
     askers: Annotated[int, Field(ge=1, le=MAX_CLIENTS)] = 3
     tenants: Annotated[int, Field(ge=0, le=MAX_CLIENTS // 2)] = 0  # besides the default
+    # Each client holds so many peers from the start, or all of its tenant if that has fewer.
+    peers: Annotated[int, Field(ge=0, le=1000, multiple_of=2)] = 0
     moves_per_day: Rate = 0.0
-    contacts_per_hour: Rate = 0.0  # each with a random other client of the same tenant
+    contacts_per_hour: Rate = 0.0  # each with one of those peers, or else with any of the tenant
     registers: Rate = 6.0
     lookups: Rate = 30.0
     refreshes: Rate = 8.0

@@ -57,7 +57,7 @@ class Tally:
 
 
 class Census:
-    """Records how many hosts are subscribed, twice a second."""
+    """Records how many hosts are subscribed and how many peers they hold, twice a second."""
 
     def __init__(self, witnesses: Sequence[Host], hosts: Sequence[Host], responders: int) -> None:
         """Each responder that serves a host needs one of the ``witnesses`` in its tenants."""
@@ -80,6 +80,12 @@ class Census:
                 tally.ask(asked_at, servers)
             await asyncio.sleep(INTERVAL_S)
             # The sample has the time of the questions, since it knows of no later restart.
-            hosts = sum(len(tally.hosts) for tally in self._tallies)
-            subscribed = sum(tally.count(now()) for tally in self._tallies)
-            record(Subscribed(time=asked_at, hosts=hosts, subscribed=subscribed))
+            peers = [host.active_peers for tally in self._tallies for host in tally.hosts]
+            sample = Subscribed(
+                time=asked_at,
+                hosts=len(peers),
+                subscribed=sum(tally.count(now()) for tally in self._tallies),
+                peers=sum(peers),
+                fewest_peers=min(peers, default=0),
+            )
+            record(sample)

@@ -2,7 +2,8 @@
 
 The *checked calls* come at rates of the whole fleet, and half of them concern a few hosts, so that
 calls on one EID overlap. Besides, each host may move and make contacts in its tenant at its own
-rates. All of it is recorded alike. The fleet has a process of its own (``fleet_process``).
+rates. All of it is recorded alike. The hosts may also begin with a number of peers (``circles``),
+which they then keep. The fleet has a process of its own (``fleet_process``).
 
 An agent soon avoids a server that is cut off, and prefers any answer with authority. That would
 hide the answers that the checkers most need to see. So some checked lookups are *audited*: they are
@@ -23,12 +24,13 @@ from typing import Any, NamedTuple, TypeVar
 
 from wgmap.clock import now
 from wgmap_agent.core.nonces import Purpose
+from wgmap_agent.core.schedule import NEVER
 from wgmap_chaos.crowd.host import Host
 from wgmap_chaos.crowd.identity import Identity, ServerEndpoint
 from wgmap_chaos.crowd.members import PORT, Member
 from wgmap_chaos.history.records import CROWD, Call, Late, Op, Record
 from wgmap_chaos.lab.waiting import until, until_true
-from wgmap_chaos.workloads import probes, recorded_crowd
+from wgmap_chaos.workloads import circles, probes, recorded_crowd
 from wgmap_chaos.workloads.background import Pace, running
 from wgmap_chaos.workloads.census import Census
 from wgmap_chaos.workloads.recorded_crowd import RecordedCrowd
@@ -60,6 +62,7 @@ class Plan(NamedTuple):
     tenants: Sequence[int]  # instance IDs: that of the default tenant, then consecutive ones
     clients: int
     askers: int
+    peers: int
     registers: float
     lookups: float
     refreshes: float
@@ -102,6 +105,8 @@ class Fleet:
         hosts_rng = Random(f"hosts {plan.seed}")  # noqa: S311  # as above
         self._calls = RecordedCrowd(plan.netns, PORT, servers, hosts_rng, record)
         self._crowd = self._calls.crowd
+        if plan.peers:
+            self._crowd.environment.active_s = NEVER
         self._witnesses = [self._crowd.add(witness) for witness in plan.witnesses()]
         self._clients: list[Host] = []
         self._retired: list[Host] = []
@@ -119,14 +124,18 @@ class Fleet:
         self._crowd.set_servers(servers)
 
     async def start(self) -> None:
-        """Start the enrolled hosts, a few at a time, and wait for them. Raises StuckError."""
+        """Start the enrolled hosts, a few at a time, and give them peers. Raises StuckError."""
 
         async def start(host: Host) -> None:
             await self._calls.start(host)
             await until_true(lambda: host.is_settled, f"{host.identity.name} has started")
             self._crowd.spread_timers(host)
 
+        async def meet(host: Host) -> None:
+            await circles.meet(self._crowd, host, self._circle(host))
+
         await _for_each(start, self._crowd.hosts)
+        await _for_each(meet, self._clients)
         gc.freeze()  # A collection that visited all hosts would make them miss their timers.
 
     async def run(self) -> None:
@@ -264,7 +273,7 @@ class Fleet:
 
     def _contact(self) -> None:
         host = self._rng.choice(self._clients)
-        if others := self._neighbours(host):
+        if others := self._circle(host) or self._neighbours(host):
             target = self._rng.choice(others).identity
             self._spawn(self._calls.ask(host, target, Op.LOOKUP, Purpose.CONTACT))
 
@@ -290,6 +299,9 @@ class Fleet:
         self._spawn(self._calls.ask(asker, identity, op, Purpose.CONTACT))
         if self._rng.random() < AUDIT_SHARE:
             self._spawn(self._calls.ask_at(server, asker, identity, op))
+
+    def _circle(self, host: Host) -> list[Host]:
+        return circles.circle_of(host, self._by_tenant[host.identity.tenant], self._plan.peers)
 
     def _neighbours(self, host: Host) -> list[Host]:
         return [other for other in self._by_tenant[host.identity.tenant] if other is not host]

@@ -68,7 +68,15 @@ def test_on_each_engine_one_server_and_all_are_killed_stopped_and_cut_off(engine
 
 
 def subscribed(count_at: Callable[[int], int], until: int = 600) -> list[Record]:
-    return [Subscribed(time=at, hosts=200, subscribed=count_at(at)) for at in range(until)]
+    """Return samples of 200 hosts with 20 peers each, of which some lose one from 140 to 160 s."""
+    samples: list[Record] = []
+    for at in range(until):
+        peers, fewest = (3_980, 19) if 140 <= at < 160 else (4_000, 20)
+        count = count_at(at)
+        samples += [
+            Subscribed(time=at, hosts=200, subscribed=count, peers=peers, fewest_peers=fewest)
+        ]
+    return samples
 
 
 def one_missing_until(back: float, until: int = 600) -> list[Record]:
@@ -145,9 +153,9 @@ def test_what_a_frozen_server_serves_afterwards_does_not_count_as_load_while_it_
     assert [interval.messages_per_s for interval in intervals] == [10, 0, 0, 390]
 
 
-def test_the_terminal_shows_the_pause_the_subscriptions_and_the_load(played: History) -> None:
+def test_the_terminal_shows_the_peers_the_pause_the_subscriptions_and_the_load(played: History) -> None:
     text = " ".join(writing.Report(played, checkers.check(played)).text().split())
-    assert "1: a fault (ms3) 0.25 s 3.00 s 50 % 30 s" in text
+    assert "1: a fault (ms3) 19.9 / 19 0.25 s 3.00 s 50 % 30 s" in text
     assert "messages/s 30 / 60 / 30 30 / 30 / 30 30 / 0 / 29 CPU % 3 / 6 / 3" in text
     assert "The crowd kept to its timers" in text
 
@@ -225,6 +233,6 @@ def test_only_a_run_that_held_is_published_and_the_rest_of_the_guide_stays(
     ledger.write(tmp_path / ledger.NAME, ledger.entry(played, [Result("health", 1, "samples")]))
     publish_chaos.publish(tmp_path, tmp_path)
     published, rest = guide.read_text().split("<!-- /fleet -->")
-    assert "| 1: a fault (ms3) | 0.25 s | 3.00 s | 50 % | 30 s |" in published
+    assert "| 1: a fault (ms3) | 19.9 / 19 | 0.25 s | 3.00 s | 50 % | 30 s |" in published
     assert before.endswith(rest)
     assert (tmp_path / "pictures/chaos-fleet.png").read_text() == "a picture"

@@ -15,7 +15,7 @@ from wgmap_chaos.workloads.fleet import Plan
 from wgmap_chaos.workloads.recorded_crowd import NotificationRecorder
 from wgmap_cluster.stream.shards import all_shards
 
-PLAN = Plan("", 1, 4, [0, *range(101, 111)], 44, 3, 0, 0, 0, 0, 0, has_probes=True)
+PLAN = Plan("", 1, 4, [0, *range(101, 111)], 44, 3, 0, 0, 0, 0, 0, 0, has_probes=True)
 SERVERS = ("ms1", "ms2", "ms3")
 
 
