@@ -62,6 +62,7 @@ SECOND_SERVER_MARGIN = 1.25
 MAX_DOUBLINGS = 5  # of that delay, while refreshes add no server
 # A whole fleet sees a server fail or return at once, so what follows is spread over this time.
 SPREAD_S = 5.0
+ORPHAN_CHECKS = 5  # with waits that double from SPREAD_S; the periodic checks are then as frequent
 MOVE_DELAY_S = 0.005  # After a move, the control tunnels must get their new source address first.
 CACHE_INTERVAL_S = 30.0  # between two updates of a known peer whose mapping has not changed
 CACHE_RENEWALS = 24  # in a known peer's lifetime, by checks; each may cost a write to the disk
@@ -139,6 +140,7 @@ class Subscriptions:
         self._is_router = is_router
         self._by_key: dict[PublicKey, Subscription] = {}
         self._by_peer_id = dict[PeerId, Subscription]()  # without those whose ID is unknown
+        self._orphan_checks = 0  # since a peer was last found without any subscription
         self.subscribe(0.0, None, servers.list)
 
     def start(self, now: float) -> None:
@@ -304,13 +306,23 @@ class Subscriptions:
                 self._refresh_by(now + max(SPREAD_S, self._round_s()) * rng.random(), key)
             elif key != SERVER_LIST and not subscription.servers:
                 has_orphan = True
-        if has_orphan and not self._timers.is_set(self._check_orphans):
+        if has_orphan and (self._orphan_checks or not self._timers.is_set(self._check_orphans)):
+            self._orphan_checks = 0
             self._timers.call_at(now + SPREAD_S * rng.random(), self._check_orphans)
 
     def _check_orphans(self, now: float) -> None:
-        if not all(subscription.servers for subscription in self._by_peer_id.values()):
-            for server in self._servers.responsive(now)[:1]:
-                self._checks.ensure(now, server)
+        """Check at the servers round robin, with backoff, while a peer has no subscription.
+
+        Servers that have just returned may be overloaded, or lose their lease again.
+        """
+        servers = self._servers.responsive(now)
+        if not servers or all(each.servers for each in self._by_peer_id.values()):
+            return
+        self._checks.ensure(now, servers[self._orphan_checks % len(servers)])
+        wait_s = backoff(SPREAD_S, NEVER, self._orphan_checks, self._context.rng)
+        self._orphan_checks += 1
+        if self._orphan_checks < ORPHAN_CHECKS:
+            self._timers.call_at(now + wait_s, self._check_orphans)
 
     def on_server_returned(self, now: float, returned: ServerReturned) -> None:
         """Check at a server that can be reached again, or for the first time."""
