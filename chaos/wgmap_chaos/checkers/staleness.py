@@ -8,6 +8,8 @@ from wgmap_chaos.checkers.result import Result, Violation
 from wgmap_chaos.history.history import History
 from wgmap_chaos.history.records import Call, Op, Outcome
 
+ANSWERED = (Op.LOOKUP, Op.REFRESH, Op.CHECK)
+
 
 def check(history: History) -> Result:
     """Check the answers about each EID against the staleness bound."""
@@ -40,7 +42,7 @@ def check(history: History) -> Result:
             )
         )
     count = 0
-    for call in (*history.of(Op.LOOKUP, Outcome.OK), *history.of(Op.REFRESH, Outcome.OK)):
+    for call in (call for op in ANSWERED for call in history.of(op, Outcome.OK)):
         if (call.ended or call.begun) < revoked_at.get(owners.get(call.key, ""), inf):
             by_eid[call.key].answered.append(_answered(call))
             count += 1
@@ -60,7 +62,7 @@ def _revocations(history: History) -> dict[str, float]:
 def _answered(call: Call) -> freshness.Answered:
     return freshness.Answered(
         call.result or 0,
-        call.server or "",
+        call.server or f"{call.who}'s check",  # It goes to all servers.
         call.begun,
         call.ended or call.begun,
         authoritative=bool(call.authoritative),

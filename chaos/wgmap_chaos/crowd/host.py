@@ -67,6 +67,7 @@ class Host:
         number: Of its last registration. Each ``start``, ``move`` and ``register`` takes the next.
         address: Its present underlay address.
         active_s: The host's own value of ``Environment.active_s``.
+        is_deaf: Whether it forgets each notification about a peer, after acknowledging it.
     """
 
     def __init__(
@@ -80,6 +81,7 @@ class Host:
         self.number = 0
         self.address = identity.underlay[0]
         self.active_s = environment.active_s
+        self.is_deaf = False
         self.is_running = False
         self._environment = environment
         self._saved = types.Saved()
@@ -232,6 +234,12 @@ class Host:
         self._flush(now)
         return nonce
 
+    def check(self, now: float) -> None:
+        """Check the active peers at every server now, also at those that seem unresponsive."""
+        for server in self._core.servers.all:
+            self._core.checks.check(now, server)
+        self._flush(now)
+
     def on_servers_configured(self, now: float) -> None:
         """Use the servers that the environment has now. Tunnels to unchanged ones stay."""
         self._core.servers.configure(self._environment.servers)
@@ -300,6 +308,8 @@ class Host:
         elif core.registration.on_map_notify(now, message):
             self._on_registration_answered(now, name, message)
         elif message.records and not core.subscriptions.on_notify(now, server, message.records):
+            if self.is_deaf:
+                return
             update = core.records.read(now, message.records)
             self._peers.apply(now, update, server, self._active_s_after(message.nonce))
             notification = Notification(now, name, message.nonce, message.records)

@@ -27,6 +27,7 @@ class Op(StrEnum):
     REGISTER = "register"  # value: its number; result: the number in force afterwards
     LOOKUP = "lookup"  # result: the number shown, 0 for no mapping
     REFRESH = "refresh"  # the same, linearizable
+    CHECK = "check"  # result: the number that a client without notifications then held as confirmed
     TRESPASS = "trespass"  # a lookup in another tenant than the client's own
     NOTIFIED = "notified"  # the client was notified that result is in force
     ENROL = "enrol"  # key: the peer's name

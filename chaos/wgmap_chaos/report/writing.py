@@ -219,7 +219,14 @@ def _gaps(gaps: Iterable[figures.Gap]) -> Table:
 
 def _fleet_tables(rounds: Sequence[FleetRound]) -> list[Table]:
     """Return the table of the hosts' service in each round, and that of the servers' load."""
-    header = ("round", "peers: mean / fewest", "crowd late", "lookups' pause", "fewest subscribed", "all subscribed after")
+    header = (
+        "round",
+        "peers: mean / fewest",
+        "crowd late",
+        "lookups' pause",
+        "fewest subscribed",
+        "all subscribed after",
+    )
     tables: list[Table] = [[header, *map(_service_row, rounds)]]
     if timed := [each for each in rounds if not each.is_behind]:
         rows = [("before / during / after", "load", *(each.server for each in timed[0].servers))]

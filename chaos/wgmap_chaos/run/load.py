@@ -113,6 +113,7 @@ class Load:
             registers=load.registers,
             lookups=load.lookups,
             refreshes=load.refreshes,
+            checks=load.checks,
             moves_per_day=load.moves_per_day,
             contacts_per_hour=load.contacts_per_hour,
             has_probes=load.probes > 0,

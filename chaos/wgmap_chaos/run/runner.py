@@ -121,6 +121,7 @@ class Runner:
         rates = {
             Op.LOOKUP: load.lookups,
             Op.REFRESH: load.refreshes,
+            Op.CHECK: load.checks,
             Op.REGISTER: load.registers,
             Op.ENROL: load.writes,
             Op.REVOKE: load.writes,

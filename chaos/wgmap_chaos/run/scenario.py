@@ -85,6 +85,7 @@ class LoadSection(Section):
     registers: Rate = 6.0
     lookups: Rate = 30.0
     refreshes: Rate = 8.0
+    checks: Rate = 1.0  # of a client that has missed the change of a mapping
     operators: Rate = 0.5
     writes: Rate = 1.0  # enrolments and revocations that are never retried
     digests: Rate = 0.5  # comparisons of the servers' states
@@ -153,6 +154,8 @@ def load(name: str, **overrides: float | str) -> Scenario:
     settings["load"] = written.load.model_dump(exclude_unset=True)
     for option, value in overrides.items():
         settings["load" if option in SIZES else "run"][SIZES.get(option, option)] = value
+    if written.run.upgrade_from:  # Its servers may answer no checks, for which each round waits.
+        settings["load"].setdefault("checks", 0.0)
     if written.run.fleet:
         settings["load"] = fleet.complete(settings["load"], fleet.Machine.this())
     try:

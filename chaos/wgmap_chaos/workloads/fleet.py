@@ -33,12 +33,14 @@ from wgmap_chaos.lab.waiting import until, until_true
 from wgmap_chaos.workloads import circles, probes, recorded_crowd
 from wgmap_chaos.workloads.background import Pace, running
 from wgmap_chaos.workloads.census import Census
+from wgmap_chaos.workloads.missed_changes import MissedChanges
 from wgmap_chaos.workloads.recorded_crowd import RecordedCrowd
 
 FIRST_EID = IPv4Address("10.66.208.0")  # above those of the lab's agents, devices and LAN
 FIRST_WITNESS_EID = IPv4Address("10.66.207.0")
 # The numbers of ``Member``. The probes have those below.
 FIRST_WITNESS = 100
+DEAF = 199
 FIRST_CLIENT = 200
 HOT = 8  # this many clients get HOT_SHARE of the checked calls
 HOT_SHARE = 0.5
@@ -66,6 +68,7 @@ class Plan(NamedTuple):
     registers: float
     lookups: float
     refreshes: float
+    checks: float
     moves_per_day: float
     contacts_per_hour: float
     has_probes: bool  # whose registrations are read at the end too
@@ -85,9 +88,13 @@ class Plan(NamedTuple):
             for number, tenant in enumerate(self.tenants[: self.responders + 1])
         ]
 
+    def deaf(self) -> Identity:
+        """Return the host of ``missed_changes``, which is in the tenant of the first client."""
+        return recorded_crowd.identity("deaf", Member(DEAF), FIRST_WITNESS_EID + 1)
+
     def enrolments(self) -> list[dict[str, object]]:
         """Return the entries for ``POST /v1/imports`` of all hosts that the fleet starts with."""
-        hosts = (*self.witnesses(), *map(self.client, range(self.clients)))
+        hosts = (*self.witnesses(), self.deaf(), *map(self.client, range(self.clients)))
         return [host.enrolment() for host in hosts]
 
 
@@ -115,6 +122,8 @@ class Fleet:
             self._admit(self._crowd.add(plan.client(number)))
         self._askers = set(self._clients[: max(plan.askers, len(plan.tenants))])
         self._census = Census(self._witnesses, self._clients, plan.responders)
+        deaf = self._crowd.add(plan.deaf())
+        self._missed_changes = MissedChanges(self._calls, deaf, self._clients[0], record)
         self._pace = Pace()
         self._tasks: set[asyncio.Task[object]] = set()
         self._stopped = asyncio.Event()
@@ -145,6 +154,7 @@ class Fleet:
             (plan.registers, self._register),
             (plan.lookups, partial(self._ask, Op.LOOKUP)),
             (plan.refreshes, partial(self._ask, Op.REFRESH)),
+            (plan.checks, lambda: self._spawn(self._missed_changes.miss_one())),
         )
         own = (
             (plan.clients * plan.moves_per_day / 86_400, self._move),

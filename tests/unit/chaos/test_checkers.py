@@ -264,6 +264,12 @@ def test_an_answer_beyond_the_staleness_bound_and_a_stale_refresh_are_violations
     assert len(staleness.check(history).broken) == 2
 
 
+def test_a_mapping_that_a_check_has_confirmed_is_judged_as_an_answer() -> None:
+    changes = register(1, 0.0), register(2, 2.0)
+    assert staleness.check(told(*changes, shown(2, 3.2, Op.CHECK))).held
+    assert staleness.check(told(*changes, shown(1, 3.2, Op.CHECK))).broken
+
+
 def test_the_staleness_checker_ignores_answers_after_a_revocation() -> None:
     history = told(register(1, 0.0), shown(1, 0.5), operated(Op.REVOKE, "l1", 1.0), shown(0, 9.0))
     assert staleness.check(history).held

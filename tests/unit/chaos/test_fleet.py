@@ -153,7 +153,9 @@ def test_what_a_frozen_server_serves_afterwards_does_not_count_as_load_while_it_
     assert [interval.messages_per_s for interval in intervals] == [10, 0, 0, 390]
 
 
-def test_the_terminal_shows_the_peers_the_pause_the_subscriptions_and_the_load(played: History) -> None:
+def test_the_terminal_shows_the_peers_the_pause_the_subscriptions_and_the_load(
+    played: History,
+) -> None:
     text = " ".join(writing.Report(played, checkers.check(played)).text().split())
     assert "1: a fault (ms3) 19.9 / 19 0.25 s 3.00 s 50 % 30 s" in text
     assert "messages/s 30 / 60 / 30 30 / 30 / 30 30 / 0 / 29 CPU % 3 / 6 / 3" in text

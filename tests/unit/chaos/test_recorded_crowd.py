@@ -15,7 +15,9 @@ from wgmap_chaos.workloads.fleet import Plan
 from wgmap_chaos.workloads.recorded_crowd import NotificationRecorder
 from wgmap_cluster.stream.shards import all_shards
 
-PLAN = Plan("", 1, 4, [0, *range(101, 111)], 44, 3, 0, 0, 0, 0, 0, 0, has_probes=True)
+PLAN = Plan("", 1, 4, [0, *range(101, 111)], 44, 3, 0, 0, 0, 0, 0, 0, 0, has_probes=True)
+CLIENTS = list(map(PLAN.client, range(PLAN.clients)))
+HOSTS = [*CLIENTS, *PLAN.witnesses(), PLAN.deaf(), *probes.identities()]
 SERVERS = ("ms1", "ms2", "ms3")
 
 
@@ -46,21 +48,19 @@ def test_a_foreign_key_is_recorded_even_with_the_eid_and_number_of_the_last_noti
 
 
 def test_hosts_share_eids_across_tenants_but_no_name_key_or_underlay_address() -> None:
-    hosts = [*map(PLAN.client, range(PLAN.clients)), *PLAN.witnesses(), *probes.identities()]
     owned = [
         each
-        for host in hosts
+        for host in HOSTS
         for each in (host.name, host.data_key, host.control_address, *host.underlay)
     ]
     assert len(set(owned)) == len(owned)
-    assert len({(host.tenant, host.eids) for host in hosts}) == len(hosts)
+    assert len({(host.tenant, host.eids) for host in HOSTS}) == len(HOSTS)
     assert PLAN.client(0).eids == PLAN.client(1).eids
 
 
 def test_no_host_has_the_name_of_a_peer_that_the_writes_enrol_and_revoke() -> None:
-    hosts = [*map(PLAN.client, range(PLAN.clients)), *PLAN.witnesses(), *probes.identities()]
-    written = set(map(replication.peer_name, range(len(hosts))))
-    assert written.isdisjoint(host.name for host in hosts)
+    written = set(map(replication.peer_name, range(len(HOSTS))))
+    assert written.isdisjoint(host.name for host in HOSTS)
 
 
 def test_each_responder_has_a_witness() -> None:
