@@ -35,6 +35,9 @@ from wgmap_chaos.crowd.peers import ActivePeers
 from wgmap_chaos.crowd.queries import Queries
 
 TTL_MINUTES = 60
+# Extending its mappings is half of a host's work for a check, and changes no message until their
+# TTL ends. So a host does that only after a random part of the TTL, within these bounds.
+EXTEND_AFTER = (0.25, 0.75)
 MAX_PORT = 65_535
 FIRST_PRIVATE_ADDRESS = IPv4Address("192.168.1.2")  # Each underlay address has another behind it.
 
@@ -68,6 +71,7 @@ class Host:
         address: Its present underlay address.
         active_s: The host's own value of ``Environment.active_s``.
         is_deaf: Whether it forgets each notification about a peer, after acknowledging it.
+            Only such a host notes the time of every check that confirms a mapping.
     """
 
     def __init__(
@@ -84,6 +88,7 @@ class Host:
         self.is_deaf = False
         self.is_running = False
         self._environment = environment
+        self._extend_after_s = 60 * TTL_MINUTES * environment.rng.uniform(*EXTEND_AFTER)
         self._saved = types.Saved()
         self._waiting: list[tuple[int, OnAcknowledged]] = []  # with the numbers that they await
         self._prepare_run()
@@ -392,7 +397,7 @@ class Host:
                     self._peers.on_unknown_prefix(now, lookup.prefix)
                 self._queries.finish(now, lookup.nonce, lookup.server, lookup.records)
             case Checked() as checked:
-                self._peers.on_checked(now, checked)
+                self._peers.on_checked(now, checked, 0.0 if self.is_deaf else self._extend_after_s)
             case MappingExpired(key):
                 self._peers.on_expired(now, key)
             case EndpointsDiscovered():

@@ -44,10 +44,12 @@ class ActivePeers:
             self._mappings[mapping.peer_id] = mapping
             self._subscriptions.subscribe(now, server, mapping, update.stamps.get(mapping.peer_id))
 
-    def on_checked(self, now: float, checked: Checked) -> None:
-        """Extend the mappings that a check has confirmed."""
+    def on_checked(self, now: float, checked: Checked, min_age_s: float) -> None:
+        """Extend the mappings that a check has confirmed, if they have grants or a certain age."""
         for mapping in self._subscriptions.on_checked(now, checked):
-            self._mappings[mapping.peer_id] = self._subscriptions.extend(now, checked, mapping)
+            assert mapping.confirmed is not None
+            if mapping.grants is not None or now >= mapping.confirmed + min_age_s:
+                self._mappings[mapping.peer_id] = self._subscriptions.extend(now, checked, mapping)
 
     def on_unknown_prefix(self, now: float, prefix: IPNetwork) -> None:
         """Remove the peer that had a prefix for which an authoritative reply has no mapping."""

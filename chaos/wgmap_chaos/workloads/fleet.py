@@ -15,8 +15,10 @@ Hence some checked registrations *race* an older one, which has just been sent t
 
 import asyncio
 import gc
+import os
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
+from contextlib import suppress
 from functools import partial
 from ipaddress import IPv4Address
 from random import Random
@@ -29,6 +31,7 @@ from wgmap_chaos.crowd.host import Host
 from wgmap_chaos.crowd.identity import Identity, ServerEndpoint
 from wgmap_chaos.crowd.members import PORT, Member
 from wgmap_chaos.history.records import CROWD, Call, Late, Op, Record
+from wgmap_chaos.lab import priority
 from wgmap_chaos.lab.waiting import until, until_true
 from wgmap_chaos.workloads import circles, probes, recorded_crowd
 from wgmap_chaos.workloads.background import Pace, running
@@ -146,6 +149,9 @@ class Fleet:
         await _for_each(start, self._crowd.hosts)
         await _for_each(meet, self._clients)
         gc.freeze()  # A collection that visited all hosts would make them miss their timers.
+        # Real hosts have cores of their own, and do not wait while the servers start.
+        with suppress(PermissionError):
+            priority.favour([os.getpid()])
 
     async def run(self) -> None:
         """Make calls until stopped, then wait until no registration is left. Raises StuckError."""
