@@ -35,6 +35,9 @@ from wgmap_chaos.crowd.peers import ActivePeers
 from wgmap_chaos.crowd.queries import Queries
 
 TTL_MINUTES = 60
+# Extending its mappings is half of a host's work for a check, and changes no message until their
+# TTL ends. So a host does that only after a random part of the TTL, within these bounds.
+EXTEND_AFTER = (0.25, 0.75)
 MAX_PORT = 65_535
 FIRST_PRIVATE_ADDRESS = IPv4Address("192.168.1.2")  # Each underlay address has another behind it.
 
@@ -67,6 +70,8 @@ class Host:
         number: Of its last registration. Each ``start``, ``move`` and ``register`` takes the next.
         address: Its present underlay address.
         active_s: The host's own value of ``Environment.active_s``.
+        is_deaf: Whether it forgets each notification about a peer, after acknowledging it.
+            Only such a host notes the time of every check that confirms a mapping.
     """
 
     def __init__(
@@ -80,8 +85,10 @@ class Host:
         self.number = 0
         self.address = identity.underlay[0]
         self.active_s = environment.active_s
+        self.is_deaf = False
         self.is_running = False
         self._environment = environment
+        self._extend_after_s = 60 * TTL_MINUTES * environment.rng.uniform(*EXTEND_AFTER)
         self._saved = types.Saved()
         self._waiting: list[tuple[int, OnAcknowledged]] = []  # with the numbers that they await
         self._prepare_run()
@@ -128,6 +135,10 @@ class Host:
         """The run of each server's responder that the host has last heard of, by server name."""
         name_of = self._environment.name_of
         return {name_of(server.info): server.incarnation for server in self._core.servers.all}
+
+    def mapping_of(self, peer: Identity) -> types.Mapping | None:
+        """Return the mapping that the host holds of another, if that is an active peer."""
+        return self._peers.mapping_at(host_prefix(peer.eids[0]))
 
     def is_subscribed_at(self, live: Mapping[str, bytes]) -> bool:
         """Return whether the list of servers and each active peer have a subscription.
@@ -228,6 +239,12 @@ class Host:
         self._flush(now)
         return nonce
 
+    def check(self, now: float) -> None:
+        """Check the active peers at every server now, also at those that seem unresponsive."""
+        for server in self._core.servers.all:
+            self._core.checks.check(now, server)
+        self._flush(now)
+
     def on_servers_configured(self, now: float) -> None:
         """Use the servers that the environment has now. Tunnels to unchanged ones stay."""
         self._core.servers.configure(self._environment.servers)
@@ -296,6 +313,8 @@ class Host:
         elif core.registration.on_map_notify(now, message):
             self._on_registration_answered(now, name, message)
         elif message.records and not core.subscriptions.on_notify(now, server, message.records):
+            if self.is_deaf:
+                return
             update = core.records.read(now, message.records)
             self._peers.apply(now, update, server, self._active_s_after(message.nonce))
             notification = Notification(now, name, message.nonce, message.records)
@@ -378,7 +397,7 @@ class Host:
                     self._peers.on_unknown_prefix(now, lookup.prefix)
                 self._queries.finish(now, lookup.nonce, lookup.server, lookup.records)
             case Checked() as checked:
-                self._peers.on_checked(now, checked)
+                self._peers.on_checked(now, checked, 0.0 if self.is_deaf else self._extend_after_s)
             case MappingExpired(key):
                 self._peers.on_expired(now, key)
             case EndpointsDiscovered():

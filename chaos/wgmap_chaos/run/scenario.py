@@ -78,11 +78,14 @@ class LoadSection(Section):
     # The clients that send ``lookups`` and ``refreshes``; each tenant has at least one.
     askers: Annotated[int, Field(ge=1, le=MAX_CLIENTS)] = 3
     tenants: Annotated[int, Field(ge=0, le=MAX_CLIENTS // 2)] = 0  # besides the default
+    # Each client holds so many peers from the start, or all of its tenant if that has fewer.
+    peers: Annotated[int, Field(ge=0, le=1000, multiple_of=2)] = 0
     moves_per_day: Rate = 0.0
-    contacts_per_hour: Rate = 0.0  # each with a random other client of the same tenant
+    contacts_per_hour: Rate = 0.0  # each with one of those peers, or else with any of the tenant
     registers: Rate = 6.0
     lookups: Rate = 30.0
     refreshes: Rate = 8.0
+    checks: Rate = 1.0  # of a client that has missed the change of a mapping
     operators: Rate = 0.5
     writes: Rate = 1.0  # enrolments and revocations that are never retried
     digests: Rate = 0.5  # comparisons of the servers' states
@@ -151,6 +154,8 @@ def load(name: str, **overrides: float | str) -> Scenario:
     settings["load"] = written.load.model_dump(exclude_unset=True)
     for option, value in overrides.items():
         settings["load" if option in SIZES else "run"][SIZES.get(option, option)] = value
+    if written.run.upgrade_from:  # Its servers may answer no checks, for which each round waits.
+        settings["load"].setdefault("checks", 0.0)
     if written.run.fleet:
         settings["load"] = fleet.complete(settings["load"], fleet.Machine.this())
     try:
