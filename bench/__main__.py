@@ -24,6 +24,7 @@ from wgmap_cluster.config import MAX_RESPONDERS
 NAMES = (
     "first_reply",
     "loss",
+    "messages",
     "lookups",
     "responders",
     "hostile",

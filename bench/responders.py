@@ -8,59 +8,56 @@ CPU time needs no free core for each process. But the servers have no tunnels, a
 does not show that a machine with enough cores reaches the rate which these times promise.
 """
 
-import random
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
+from itertools import cycle, islice
 
 import psutil
 
 from bench.lookups import hosts
-from bench.lookups.batches import BATCH, exchange, liveness_probe, start_server
-from bench.lookups.fleet import FIRST_PORT, Fleet, Request, network
+from bench.lookups.fleet import BATCH, FIRST_PORT, Fleet, Request, network
+from bench.lookups.moves import start_server
 from bench.runner import Benchmark, Run
 from bench.samples import Sample, Target
 from bench.sizing import RESPONDER_COUNTS
-from bench.support.usage import cpu_s
+from bench.support.usage import Stopwatch
+
+KINDS = {"contact": Fleet.contact, "lookup": Fleet.lookup, "check": Fleet.check}
 
 
 def measure(run: Run) -> Iterator[Sample]:
     """Measure each kind of message at each server in turn, after a round that warms the caches."""
     size = run.size(2000, short=400)
     count = run.size(2000, short=BATCH)
-    everybody = hosts.all_hosts(size)
-    rng = random.Random(1)
-    kinds: dict[str, Callable[[Fleet], Request]] = {
-        "contact": lambda fleet: fleet.lookup(is_contact=True),
-        "lookup": lambda fleet: fleet.lookup(is_contact=False),
-        "sign of life": lambda fleet: liveness_probe(fleet, rng.choice(everybody), rng),
-    }
-    with network(run) as udp, ExitStack() as stack:
+    senders = cycle(hosts.shuffled(size))
+    with network(run) as sockets, ExitStack() as stack:
         servers = []
         for port, responders in enumerate(RESPONDER_COUNTS, FIRST_PORT):
-            server = start_server(run, udp, size, port=port, responders=responders)
+            server = start_server(run, sockets, size, port=port, responders=responders)
             supervisor, fleet = stack.enter_context(server)
-            processes = _responders_of(supervisor)
-            run.prioritize(pids=[process.pid for process in processes])
-            exchange(fleet, [create(fleet) for create in kinds.values() for _ in range(count)])
-            servers.append((fleet, processes))
+            pids = _responders_of(supervisor)
+            run.prioritize(pids=pids)
+            for create in KINDS.values():
+                fleet.exchange(create(fleet, host) for host in hosts.shuffled(size))
+            servers.append((fleet, pids))
         for _ in range(run.size(5, short=1)):
-            for kind, create in kinds.items():
-                for fleet, processes in servers:
-                    requests = [create(fleet) for _ in range(count)]
-                    yield from _time(kind, fleet, requests, processes)
+            for kind, create in KINDS.items():
+                some = list(islice(senders, count))
+                for fleet, pids in servers:
+                    yield from _time(kind, fleet, [create(fleet, host) for host in some], pids)
 
 
-def _responders_of(supervisor: int) -> list[psutil.Process]:
+def _responders_of(supervisor: int) -> list[int]:
     children = psutil.Process(supervisor).children()
-    return [child for child in children if "wgmap_cluster.responder" in child.cmdline()]
+    return [child.pid for child in children if "wgmap_cluster.responder" in child.cmdline()]
 
 
 def _time(
-    kind: str, fleet: Fleet, requests: Sequence[Request], responders: Sequence[psutil.Process]
+    kind: str, fleet: Fleet, requests: Sequence[Request], responders: Sequence[int]
 ) -> Iterator[Sample]:
-    before_s = {process: cpu_s(process) for process in responders}
-    exchange(fleet, requests)
-    used_us = [1e6 * (cpu_s(process) - before_s[process]) / len(requests) for process in responders]
+    stopwatches = [Stopwatch(pid) for pid in responders]
+    fleet.exchange(requests)
+    used_us = [stopwatch.cpu_us() / len(requests) for stopwatch in stopwatches]
     case = f"{kind}/{len(responders)}"
     yield Sample(case, "time of the busiest", max(used_us), "µs")
     yield Sample(case, "time of all", sum(used_us), "µs")

@@ -1,167 +1,127 @@
-"""A server's CPU time for each kind of message of ordinary ``hosts``, when it is busy.
+"""A responder's CPU time for each kind of message, beside that of the previous release.
 
-Messages come in batches, so the responder seldom wakes up for a single one. These costs therefore
-decide how much a server can do, and ``bench.sizing`` uses them.
+The two take turns, each with its usual limits and ordinary ``hosts`` in many small tenants. Messages
+come in batches, so a responder seldom wakes up for a single one. These prices therefore decide how
+much a server can do, and ``bench.sizing`` uses them. A contact includes its acknowledgement, if the
+responder asks for one.
 
-Moves go to a whole server, which is a cluster of its own with ``insecure_listen``: its responder
-checks no cookies, its replica has no followers, and nobody has subscribed to the hosts. All other
-messages go to a responder with its usual limits and a fake replica.
+The *work* of the busiest minute after a server's death is each release's published count of messages
+(``bench.messages``), at the prices of this run.
 """
 
 import random
-import socket
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from functools import partial
-from pathlib import Path
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack
+from itertools import cycle, islice
+from typing import NamedTuple, TypeAlias
 
-import psutil
-
+from bench import unit_costs
 from bench.lookups import hosts
-from bench.lookups.fleet import Fleet, Request, network, start_responder
+from bench.lookups.fleet import BATCH, FIRST_PORT, Fleet, Request, network, start_responder
 from bench.lookups.hosts import Host
-from bench.runner import Run
+from bench.runner import ROOT, Run
 from bench.samples import Sample
-from bench.support.unprotected_server import ENDPOINT, UnprotectedServer, child_pids
-from bench.support.usage import cpu_s
-from wgmap.addresses import IPNetwork, host_prefix
-from wgmap.cli.api_client import Client
-from wgmap.identifiers import TenantId
+from bench.support import previous_release
+from bench.support.usage import Stopwatch
+from bench.unit_costs import CURRENT, PREVIOUS
 from wgmap.protocol import devices, holding
-from wgmap.wg.keys import PublicKey
-from wgmap_chaos.lab.topology import CONTROL_PREFIX
 
-BATCH = 16  # The responder must serve so many contacts before it repeats the first notification.
-MOVES_BATCH = 64  # The moves of a batch share their writes to the disk.
+WORK = "work of the busiest minute"
+WARM_UP_BATCH = 128
 
-
-def measure(run: Run) -> Iterator[Sample]:
-    """Measure the messages that a responder answers alone, and then moves."""
-    with network(run) as udp:
-        yield from measure_answers(run, udp)
-        yield from measure_moves(run, udp)
+Create: TypeAlias = Callable[[Fleet, Host], Request]
 
 
-def measure_answers(run: Run, udp: socket.socket) -> Iterator[Sample]:
-    """Measure each kind of message in turn. Each host sends two first, to warm the caches."""
-    size = run.size(5000, short=200)
-    count = run.size(1000, short=BATCH)
-    rng = random.Random(1)
-    with start_responder(run, udp, size) as (pid, fleet):
-        everybody = hosts.all_hosts(size)
-        exchange(fleet, [_lookup(fleet, host, host.prefixes[0], rng) for host in everybody])
-        exchange(fleet, [liveness_probe(fleet, host, rng) for host in everybody])
-        members = [member for tenant in hosts.tenants(size) for member in hosts.members(tenant)]
-        kinds: dict[str, Callable[[], Request]] = {
-            "contact": partial(fleet.lookup, is_contact=True),
-            "lookup": partial(fleet.lookup, is_contact=False),
-            "sign of life": lambda: liveness_probe(fleet, rng.choice(everybody), rng),
-            "heartbeat": lambda: _heartbeat(rng.choice(members)),
-            "poll": lambda: _poll(rng.choice(members), rng),
-        }
-        for _ in range(run.size(7, short=1)):
-            for kind, create in kinds.items():
-                requests = [create() for _ in range(count)]
-                yield from _time(kind, fleet, requests, {"responder": pid}, BATCH)
-        fleet.settle()
+class Release(NamedTuple):
+    """A release's responder, and the case of ``bench.messages`` that has its agents' counts."""
+
+    name: str
+    counted_in: str
+    pid: int
+    fleet: Fleet
 
 
-def measure_moves(run: Run, udp: socket.socket) -> Iterator[Sample]:
-    """Register all hosts, and then let each of them change its endpoint once in each round."""
-    size = run.size(2000, short=100)
-    with start_server(run, udp, size) as (supervisor, fleet):
-        children = child_pids(supervisor)
-        pids = {role: children[role] for role in ("responder", "replica")}
-        run.prioritize(pids=pids.values())
-        for nonce in range(2, 2 + run.size(3, short=1)):
-            yield from _time("move", fleet, _moves(fleet, nonce), pids, MOVES_BATCH)
-
-
-@contextmanager
-def start_server(
-    run: Run, udp: socket.socket, size: int, *, port: int = ENDPOINT[1], responders: int = 1
-) -> Iterator[tuple[int, Fleet]]:
-    """Run a whole server. Yield its supervisor's process ID, and its fleet once that is registered.
-
-    Raises LabError, WgmapError and TimeoutError.
-    """
-    with run.directory() as directory:
-        server = UnprotectedServer(directory, port=port, responders=responders)
-        with server.running() as supervisor:
-            server.wait_until_ready()
-            _enrol(server.admin_socket, size)
-            fleet = Fleet(udp, port, size)
-            fleet.settle()  # The responders get the last tenants meanwhile.
-            exchange(fleet, _moves(fleet, nonce=1), MOVES_BATCH)
-            fleet.settle()
-            yield supervisor, fleet
-
-
-def _time(
-    kind: str, fleet: Fleet, requests: Sequence[Request], pids: Mapping[str, int], batch: int
-) -> Iterator[Sample]:
-    processes = {role: psutil.Process(pid) for role, pid in pids.items()}
-    before_s = {role: cpu_s(process) for role, process in processes.items()}
-    fleet.datagrams = 0
-    exchange(fleet, requests, batch)
-    for role, process in processes.items():
-        used_s = cpu_s(process) - before_s[role]
-        yield Sample(kind, f"time of the {role}", 1e6 * used_s / len(requests), "µs")
-    yield Sample(kind, "datagrams", fleet.datagrams / len(requests), "each")
-
-
-def exchange(fleet: Fleet, requests: Sequence[Request], batch: int = BATCH) -> None:
-    """Send requests in batches, each after the effects of the last. Raises TimeoutError."""
-    for start in range(0, len(requests), batch):
-        fleet.exchange(requests[start : start + batch])
-
-
-def _lookup(fleet: Fleet, host: Host, prefix: IPNetwork, rng: random.Random) -> Request:
-    data = host.request(prefix, rng.getrandbits(56), fleet.token(host))
-    return Request(host.control_address.packed, data)
-
-
-def liveness_probe(fleet: Fleet, host: Host, rng: random.Random) -> Request:
-    """Return the liveness probe of ``Servers.ping``: a lookup of the server's own record."""
-    return _lookup(fleet, host, host_prefix(CONTROL_PREFIX[1]), rng)
-
-
-def _heartbeat(member: Host) -> Request:
-    holder, _ = hosts.members(member.tenant)
-    data = holding.encode(holding.Heartbeat(is_ready=member == holder))
+def _heartbeat(_fleet: Fleet, host: Host) -> Request:
+    member = hosts.members(host.tenant)[host.index % 2]
+    data = holding.encode(holding.Heartbeat(is_ready=host.index % 2 == 0))
     return Request(member.control_address.packed, data)
 
 
-def _poll(member: Host, rng: random.Random) -> Request:
+def _poll(_fleet: Fleet, host: Host) -> Request:
     """Return the poll by which a gateway that is up to date renews its subscription."""
-    query = devices.ChangeQuery(rng.getrandbits(63), hosts.CLUSTER_ID, 1, subscribes=True)
+    member = hosts.members(host.tenant)[host.index % 2]
+    nonce = random.getrandbits(63)
+    query = devices.ChangeQuery(nonce, hosts.CLUSTER_ID, 1, subscribes=True)
     return Request(member.control_address.packed, devices.encode(query))
 
 
-def _moves(fleet: Fleet, nonce: int) -> list[Request]:
-    """Return a registration of each host. Each nonce has another endpoint."""
-    everybody = hosts.all_hosts(fleet.size)
-    random.Random(1).shuffle(everybody)  # The tenants take turns, as each has a share of the log.
-    return [
-        Request(host.control_address.packed, host.registration(nonce, fleet.token(host)))
-        for host in everybody
-    ]
+KINDS: dict[str, Create] = {
+    "contact": Fleet.contact,
+    "check": Fleet.check,
+    "lookup": Fleet.lookup,
+    "sign of life": Fleet.sign_of_life,
+    "probe": Fleet.probe,
+    "heartbeat": _heartbeat,
+    "poll": _poll,
+}
 
 
-def _enrol(admin_socket: Path, size: int) -> None:
-    """Add the tenants and hosts of a fleet to a server. Raises WgmapError."""
-    client = Client(admin_socket)
-    for tenant in hosts.tenants(size):
-        name = f"tenant{tenant}"
-        client.change("POST", "/v1/tenants", {"name": name, "instance_id": tenant})
-        peers = [
-            {
-                "name": host.name,
-                "tenant": name,
-                "prefixes": list(map(str, host.prefixes)),
-                "control_key": str(PublicKey(host.control_key)),
-                "allowed_endpoints": [hosts.PUBLIC_ADDRESSES],
-            }
-            for host in map(partial(Host, TenantId(tenant)), range(hosts.HOSTS_PER_TENANT))
-        ]
-        client.change("POST", "/v1/imports", {"peers": peers})
+def measure(run: Run) -> Iterator[Sample]:
+    """Measure each kind of message at each responder in turn, after warming their caches."""
+    size = run.size(30_000, short=250)
+    count = run.size(20 * BATCH, short=BATCH)
+    with network(run) as sockets, ExitStack() as stack:
+        previous = stack.enter_context(previous_release.checked_out(run))
+        choices = (PREVIOUS, PREVIOUS, previous), (CURRENT, unit_costs.NO_POLICY, ROOT)
+        releases = []
+        for port, (name, counted_in, sources) in enumerate(choices, FIRST_PORT):
+            pid = stack.enter_context(start_responder(run, sockets, size, port, sources))
+            fleet = Fleet(sockets, port, size, pid)
+            fleet.settle()
+            # Each host has been looked up before, and has subscribed to the list of servers.
+            for create in (_look_up_a_peer, Fleet.sign_of_life):
+                requests = (create(fleet, host) for host in hosts.shuffled(size))
+                fleet.exchange(requests, WARM_UP_BATCH)
+            releases.append(Release(name, counted_in, pid, fleet))
+        everybody = list(hosts.shuffled(size))
+        yield from _time(releases[-1], "first check", Fleet.first_check, everybody)
+        senders = cycle(everybody)
+        for _ in range(run.size(7, short=1)):
+            yield from _take_turns(releases, senders, count)
+
+
+def _look_up_a_peer(fleet: Fleet, host: Host) -> Request:
+    return fleet.lookup(host, distance=1)
+
+
+def _take_turns(
+    releases: Sequence[Release], senders: Iterator[Host], count: int
+) -> Iterator[Sample]:
+    prices: dict[str, dict[str, unit_costs.Price]] = {release.name: {} for release in releases}
+    for kind, create in KINDS.items():
+        some = list(islice(senders, count))
+        for release in releases:
+            if (release.name, kind) != (PREVIOUS, "check"):
+                time, datagrams = _time(release, kind, create, some)
+                prices[release.name][kind] = unit_costs.Price(time.value, datagrams.value)
+                yield from (time, datagrams)
+    for release in releases:
+        counts = unit_costs.counts(release.counted_in, unit_costs.BUSIEST_MINUTE)
+        work_us = unit_costs.work_us(counts, prices[release.name])
+        yield Sample(f"{WORK}/{release.name}", "processor time", work_us, "µs")
+
+
+def _time(
+    release: Release, kind: str, create: Create, senders: Sequence[Host]
+) -> tuple[Sample, Sample]:
+    """Return the CPU time and the datagrams of one message of a kind."""
+    fleet = release.fleet
+    requests = [create(fleet, host) for host in senders]
+    fleet.datagrams = 0
+    stopwatch = Stopwatch(release.pid)
+    fleet.exchange(requests)
+    case = f"{kind}/{release.name}"
+    return (
+        Sample(case, "processor time", stopwatch.cpu_us() / len(requests), "µs"),
+        Sample(case, "datagrams", fleet.datagrams / len(requests), "each"),
+    )

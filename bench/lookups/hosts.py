@@ -3,18 +3,21 @@
 An ordinary host has an overlay address of each family, is behind a NAT, and belongs to a named
 tenant. A named tenant gets only a quarter of a responder, so a fleet has many. Each tenant is also
 on a shared gateway, where it has a group with two members.
+
+A tenant's hosts form a ring. A host's peers are the nearest ones on both sides, and the others are
+strangers to it.
 """
 
 import random
 from collections.abc import Iterator
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cache, cached_property
 from ipaddress import IPv4Address, IPv6Address
 
 from bench.support import peers
 from bench.support.peers import TTL_MINUTES, derive_key
 from wgmap.addresses import IPNetwork, control_address, host_prefix, prefix_to_bytes
-from wgmap.identifiers import PackedPrefix, PeerNumber, TenantId
+from wgmap.identifiers import PackedPrefix, PeerId, PeerNumber, TenantId
 from wgmap.lisp import codec
 from wgmap.lisp.messages import Eid, Locator, MapRegister, MapRequest, Record, RequestRecord
 from wgmap.lisp.sync_token import OF_REGISTRATION, SyncToken
@@ -25,8 +28,10 @@ from wgmap_cluster.state.peer_spec import GroupSpec, PeerSpec
 
 CLUSTER_ID = bytes(range(16))
 SERVERS = 3
-HOSTS_PER_TENANT = 100
+HOSTS_PER_TENANT = 25
 PEERS_PER_TENANT = HOSTS_PER_TENANT + 3  # with the gateway's two members, and their group
+PEERS_ON_A_SIDE = 10
+STRANGER = HOSTS_PER_TENANT // 2  # the distance to a host that no check lists
 PUBLIC_ADDRESSES = "100.64.0.0/10"  # of the NATs
 FIRST_PUBLIC_ADDRESS = IPv4Address("100.64.0.0")
 PRIVATE_ADDRESS = IPv4Address("192.168.1.20")
@@ -65,10 +70,28 @@ class Host:
         """The host's address in the control tunnels, which is the source of its messages."""
         return control_address(CONTROL_PREFIX, PublicKey(self.control_key))
 
-    @cached_property
+    @property
+    def public_address(self) -> IPv4Address:
+        """The address of the host's NAT."""
+        return FIRST_PUBLIC_ADDRESS + self.number
+
+    @property
     def prefixes(self) -> tuple[IPNetwork, ...]:
         """The host's overlay addresses, with IPv4 first."""
-        return tuple(host_prefix(network[1 + self.index]) for network in OVERLAY)
+        return _prefixes_at(self.index)
+
+    def neighbour(self, distance: int) -> "Host":
+        """Return the host at a distance on the tenant's ring."""
+        return Host(self.tenant, (self.index + distance) % HOSTS_PER_TENANT)
+
+    def peer_ids(self, nearest: int) -> tuple[PeerId, ...]:
+        """Return the IDs of the host's peers, which begin at a distance on each side."""
+        first = self.number - self.index
+        return tuple(
+            PeerId(first + (self.index + side * distance) % HOSTS_PER_TENANT)
+            for distance in range(nearest, nearest + PEERS_ON_A_SIDE)
+            for side in (1, -1)
+        )
 
     def request(self, prefix: IPNetwork, nonce: int, token: SyncToken) -> bytes:
         """Return the Map-Request that the host's agent sends for a prefix."""
@@ -81,7 +104,7 @@ class Host:
     def registration(self, nonce: int, token: SyncToken) -> bytes:
         """Return the Map-Register of the host's agent. Each nonce has a different NAT port."""
         locator = Locator(
-            FIRST_PUBLIC_ADDRESS + self.number,
+            self.public_address,
             FIRST_PORT + nonce,
             self.data_key,
             local=True,
@@ -93,30 +116,33 @@ class Host:
         return codec.encode(MapRegister(nonce, records, xtr=xtr))
 
 
+@cache
+def _prefixes_at(index: int) -> tuple[IPNetwork, ...]:
+    return tuple(host_prefix(network[1 + index]) for network in OVERLAY)
+
+
 def tenants(size: int) -> range:
     """Return the numbers of the tenants in a fleet with this many hosts."""
     return range(1, 1 + size // HOSTS_PER_TENANT)
 
 
-def all_hosts(size: int) -> list[Host]:
-    """Return the hosts of a fleet, without the members of gateways."""
-    return [
-        Host(TenantId(tenant), index)
-        for tenant in tenants(size)
-        for index in range(HOSTS_PER_TENANT)
-    ]
+def all_hosts(size: int) -> Iterator[Host]:
+    """Yield the hosts of a fleet, without the members of gateways."""
+    for tenant in tenants(size):
+        for index in range(HOSTS_PER_TENANT):
+            yield Host(TenantId(tenant), index)
+
+
+def shuffled(size: int) -> Iterator[Host]:
+    """Yield the hosts of a fleet in a random order, which is the same in each run."""
+    for position in random.Random(size).sample(range(size), size):
+        tenant, index = divmod(position, HOSTS_PER_TENANT)
+        yield Host(TenantId(1 + tenant), index)
 
 
 def members(tenant: int) -> tuple[Host, Host]:
     """Return the holder and the standby of a tenant's gateway."""
     return Host(TenantId(tenant), HOSTS_PER_TENANT), Host(TenantId(tenant), HOSTS_PER_TENANT + 1)
-
-
-def random_pair(size: int, rng: random.Random) -> tuple[Host, Host]:
-    """Return two hosts of one tenant."""
-    tenant = rng.choice(tenants(size))
-    first, second = rng.sample(range(HOSTS_PER_TENANT), 2)
-    return Host(TenantId(tenant), first), Host(TenantId(tenant), second)
 
 
 def rows(size: int) -> Iterator[row.Row]:
@@ -161,7 +187,8 @@ def _host_rows(
     prefixes = tuple(map(prefix_to_bytes, host.prefixes))
     spec = PeerSpec(prefixes, group=PeerNumber(group))
     peer = peers.peer(host.number, host.name, spec, host.control_address.packed, host.tenant)
-    public = FIRST_PUBLIC_ADDRESS + host.number
-    locator = row.Locator(public.packed, FIRST_PORT, 1, 100, PRIVATE_ADDRESS.packed, is_proven=True)
+    public = host.public_address.packed
+    locator = row.Locator(public, FIRST_PORT, 1, 100, PRIVATE_ADDRESS.packed, is_proven=True)
     yield peer
+    yield row.Registration(peer.number, 1, derive_key(host.name), 0.0, TTL_MINUTES, host.data_key)
     yield from peers.mappings(peer, (locator,), prefixes + held)

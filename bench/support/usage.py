@@ -46,6 +46,18 @@ class Meter:
         return sum(each.user + each.system for each in times)
 
 
+class Stopwatch:
+    """Measures the CPU time of one process exactly, from the moment of its creation."""
+
+    def __init__(self, pid: int) -> None:
+        self._process = psutil.Process(pid)
+        self._at_start_s = cpu_s(self._process)
+
+    def cpu_us(self) -> float:
+        """Return the CPU time since the start, in microseconds."""
+        return 1e6 * (cpu_s(self._process) - self._at_start_s)
+
+
 def cpu_s(process: psutil.Process) -> float:
     """Return the CPU time of a process and its ended children."""
     times = process.cpu_times()
