@@ -27,6 +27,7 @@ class Op(StrEnum):
     REGISTER = "register"  # value: its number; result: the number in force afterwards
     LOOKUP = "lookup"  # result: the number shown, 0 for no mapping
     REFRESH = "refresh"  # the same, linearizable
+    CHECK = "check"  # result: the number that a client without notifications then held as confirmed
     TRESPASS = "trespass"  # a lookup in another tenant than the client's own
     NOTIFIED = "notified"  # the client was notified that result is in force
     ENROL = "enrol"  # key: the peer's name
@@ -57,7 +58,7 @@ class _Record(BaseModel):
 class Fleet(_Record):
     """The further parameters of a run whose simulated clients stand for an ISP's hosts."""
 
-    tenants: int
+    tenants: int  # with the default one
     responders: int  # of each server
     contacts_per_hour: float  # of each host
     moves_per_day: float
@@ -262,6 +263,8 @@ class Subscribed(_Record):
     time: float
     hosts: int  # that were enrolled before the first round, without the revoked ones
     subscribed: int  # those of them that count
+    peers: int = 0  # that all these hosts hold together
+    fewest_peers: int = 0  # of any of them
 
 
 class NameQuery(_Record):
