@@ -22,6 +22,7 @@ from wgmap_chaos.lab.topology import Engine, GroupOptions, Nat, NatGroup
 
 ROOT = Path(__file__).resolve().parent.parent
 TENANTS_VARIABLE = "WGMAP_BENCH_TENANTS"  # overrides the largest number of tenants
+HOSTS_VARIABLE = "WGMAP_BENCH_HOSTS"  # overrides the largest fleet that has peers
 T = TypeVar("T")
 
 

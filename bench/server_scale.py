@@ -4,9 +4,13 @@ The agents are simulated (``support.population``), on the machine of the server.
 at once: when they start for the first time, when they start again after a power cut, and when the
 server returns from a long outage. In between, some start from an orderly queue, whose rate is all
 that ``sizing.return_s`` knows of the machine.
+
+In the case ``sizing`` the agents have peers and make contacts. The variable WGMAP_BENCH_HOSTS sets
+a smaller size for it.
 """
 
 import asyncio
+import os
 import time
 import tomllib
 from collections.abc import Callable, Iterator, Mapping
@@ -15,11 +19,11 @@ from contextlib import contextmanager
 from functools import partial
 from typing import TypeAlias
 
-from bench import sizing
-from bench.runner import Benchmark, Run
+from bench import sizing, unit_costs
+from bench.runner import HOSTS_VARIABLE, Benchmark, Run
 from bench.samples import LOST, Sample, Target, quantile
 from bench.support.clients import create_host
-from bench.support.population import Population, Return
+from bench.support.population import Population, Return, Traffic
 from bench.support.processes import Remote, remote
 from bench.support.unprotected_server import UnprotectedServer, child_pids, enrol, server_and_crowd
 from bench.support.usage import Meter
@@ -37,12 +41,15 @@ from wgmap_cluster.responder.service import NOTE_EVERY_S
 SMALL = 1_000  # tunnels, for comparison
 LARGE = 30_000  # that come at once; the process that plays them lags already
 LARGEST = 50_000  # that start in a queue, and are idle; wireguard-go holds 65,536 peers
+WITH_PEERS = int(os.environ.get(HOSTS_VARIABLE, LARGEST))  # in whole tenants of 100
 PEERS = 100_000  # without tunnels
 REGION = 25_000  # likewise, in the case that has only the power cut
 QUEUED = 2_000  # agents from which the orderly rate is measured
 HOSTS_START = "all hosts start"
 POWER_RETURNS = "the power returns"
 SERVER_RETURNS = "the server returns"
+OWN_LOAD = "load without WireGuard"
+CORE = "% of a core"
 RETURN_TIMEOUT_S = 900.0  # above the model's time on a slow machine, which is the target
 FLOW_RATE = 20.0  # packets per second between the real agents
 
@@ -59,13 +66,13 @@ def start_hosts(crowd: Remote[Population]) -> Return:
 def measure_idle(
     crowd: Remote[Population], size: int, pids: Pids, seconds: float
 ) -> Iterator[Sample]:
-    """Measure a server's load from idle agents, which only renew, probe its liveness and rekey."""
+    """Measure a server's load from idle agents, which only send checks and rekey."""
     case = f"idle/{size:,} agents"
     crowd.call(Population.spread_timers)
     meter = Meter({name: [pid] for name, pid in pids.items()})
     received_bytes = crowd.call(Population.count_received_bytes, seconds)
     for name in pids:
-        yield Sample(case, f"{name} load", meter.cpu_percent(name), "% of a core")
+        yield Sample(case, f"{name} load", meter.cpu_percent(name), CORE)
         yield Sample(case, f"{name} memory", meter.memory_mb(name), "MB")
     yield Sample(case, "outgoing traffic", 8 * received_bytes / seconds / 1e6, "Mbit/s")
 
@@ -87,10 +94,7 @@ def measure_queue(
     """
     meter = Meter({name: [pid] for name, pid in pids.items()} | {"simulated agents": [crowd.pid]})
     rate = crowd.call(Population.boot_in_queue, start, stop)
-    loads = [
-        Sample(case, f"{name} load", meter.cpu_percent(name), "% of a core")
-        for name in meter.groups
-    ]
+    loads = [Sample(case, f"{name} load", meter.cpu_percent(name), CORE) for name in meter.groups]
     return [Sample(case, "rate", rate, "per second"), *loads]
 
 
@@ -144,16 +148,46 @@ def measure_tunnels(run: Run) -> Iterator[Sample]:
 
 
 def measure_sizing(run: Run) -> Iterator[Sample]:
-    """Measure only the inputs of ``sizing``: two idle fleets, and the rate of an orderly start."""
+    """Measure two fleets of average agents for ``sizing``, and the rate of their orderly start.
+
+    Each is compared with the load that the published prices give for its messages.
+    """
     with _lab_and_crowd(run) as (lab, crowd):
         [server] = lab.file.servers
         started = 0
-        for size in run.size((sizing.SMALL_RUN, sizing.LARGE_RUN), short=(10, 30)):
+        base_percent = None
+        for size in run.size((SMALL, WITH_PEERS), short=(100, 200)):
+            pids = _lab_pids(lab)
             enrol(crowd, server.admin_socket, size)
-            yield from measure_queue(crowd, f"queue/{size:,} agents", started, size, _lab_pids(lab))
+            yield from measure_queue(crowd, f"queue/{size:,} agents", started, size, pids)
+            crowd.call(Population.meet_peers, started, size)
             started = size
             crowd.call(Population.settle)
-            yield from measure_idle(crowd, size, _lab_pids(lab), run.size(20.0, short=0.3))
+            crowd.call(Population.spread_timers)
+            meter = Meter({name: [pid] for name, pid in pids.items()})
+            traffic = crowd.call(Population.make_contacts, run.size(60.0, short=1.0))
+            percent = {name: meter.cpu_percent(name) for name in pids}
+            own_percent = sum(percent[name] for name in sizing.SERVER_PROCESSES)
+            fleet_percent = _computed_percent(size, traffic)
+            if base_percent is None:  # The processes' timers cost the same with any fleet.
+                base_percent = own_percent - fleet_percent
+            yield Sample(f"{size:,} agents/computed", OWN_LOAD, base_percent + fleet_percent, CORE)
+            case = f"{size:,} agents/measured"
+            yield Sample(case, OWN_LOAD, own_percent, CORE)
+            for name in pids:
+                yield Sample(case, f"{name} load", percent[name], CORE)
+                yield Sample(case, f"{name} memory", meter.memory_mb(name), "MB")
+            yield Sample(case, "agents with peers", size, "agents")
+            yield Sample(case, "peers", traffic.peers, "for each agent")
+            yield Sample(case, "messages", sum(traffic.per_s.values()), "per second")
+            yield Sample(case, "lag of the agents' timers", traffic.max_lag_s, "s")
+
+
+def _computed_percent(size: int, traffic: Traffic) -> float:
+    """Return the load that the sizing gives for a fleet's messages and presence; 100 is a core."""
+    work_cores = unit_costs.work_us(traffic.per_s, unit_costs.prices()) / 1e6
+    responder_cores = unit_costs.cores_in_use(work_cores, sum(traffic.per_s.values()))
+    return 100 * (responder_cores + sizing.presence_cores(size))
 
 
 @contextmanager
@@ -279,6 +313,8 @@ def _targets() -> Iterator[Target]:
         yield Target(f"tunnels/{case}", "tunnels/allowed", "lost in a tunnel", 1)
         yield Target(f"peers/{case}", "peers/model", "all registered", 1)
     yield Target(f"peers/{POWER_RETURNS}", "peers/model", "all registered", 1)
+    fleet = f"sizing/{WITH_PEERS:,} agents"
+    yield Target(f"{fleet}/measured", f"{fleet}/computed", OWN_LOAD, 1.5)
     moves = "tunnels/move"
     yield Target(f"{moves}/{LARGE:,} agents", f"{moves}/{SMALL:,} agents", "median latency", 1.5)
 

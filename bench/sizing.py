@@ -1,77 +1,70 @@
 """The model behind the sizing tables in the documents. It measures nothing itself.
 
-Every agent has a control tunnel to every server, so an idle agent costs each server about the same,
-however many servers there are. Those costs are extended along a straight line through the two
-fleets with tunnels in the published case ``sizing`` of ``server_scale``. Contacts, moves and the
-messages of shared gateways cost as much as in the case ``batches`` of ``lookups``, because a server
-near its limit is busy. Contacts are shared out among the servers; the others are not.
+Three servers are sized for the minutes after one of them has died. Start with ``estimate``.
 
-The machines are sized for the busiest minute after one server's death. The survivors then also
-replace its subscriptions, which is several times their usual work for lookups. Several responders
-divide the work by the ratios of the benchmark ``responders``.
+- A *responder's* work is an average agent's count of each kind of message, times its price
+  (``unit_costs``), and the moves. Several divide it by the ratios of the benchmark ``responders``.
+- The *replica* has the moves, and presence at the cost in ``growth``.
+- *WireGuard* has all those messages, and the handshakes, keepalives and quiet NAT probes that no
+  responder sees. The kernel's prices are computed, as no large fleet has run on it. Up to the limit
+  of wireguard-go, that one's measured cost counts if it is higher.
+- *Memory* lies on the line through the two fleets in the case ``sizing`` of ``server_scale``. A
+  responder's is at least that of the case ``million`` of ``lookups``, in proportion.
 
-The one server of ``server_scale`` also got all renewals and registrations, which a cluster shares
-out. The line probably overestimates CPU time for larger fleets for another reason too: a busy
-process is woken less often per message. It knows nothing of the kernel's WireGuard.
+Left out are relayed traffic, names, operators' requests, and the log's batches of renewals.
 """
 
-from collections.abc import Callable
-from enum import Enum, auto
-from functools import cache, partial
-from statistics import median
+from collections.abc import Callable, Mapping
+from enum import Enum
+from functools import partial
 from typing import NamedTuple
 
-from bench.samples import NotPublishedError, Series, group, read_published
+from bench import unit_costs
+from bench.samples import NotPublishedError, read_published
+from bench.unit_costs import figure, prices, published
 from wgmap.protocol.shared_gateways import SEATS
+from wgmap.wg import userspace
 from wgmap_agent.core.control.registration import MAX_RETRY_S
 from wgmap_agent.shared_gateway.placement import MAX_TENANTS_PER_WORKER
-from wgmap_chaos.run.fleet import CONTACTS_PER_HOUR, MOVES_PER_DAY, PEERS
+from wgmap_chaos.run.fleet import MOVES_PER_DAY, PEERS
 
-SMALL_RUN = 1_000  # agents
-LARGE_RUN = 20_000
+SERVERS = 3  # as in the benchmark ``messages``
+MILLION = 1_000_000
 SERVER_PROCESSES = ("supervisor", "replica", "responder", "admin")
-PROCESSES = (*SERVER_PROCESSES, "wireguard-go")
 TENANTS_IN_LARGE_RUN = 100_000  # in ``large_cluster``
 ENGINES = ("embedded", "etcd")  # likewise
 RESPONDER_COUNTS = (1, 2, 4)  # in ``responders``
-
-# An average agent's rates are those of the scenario ``fleet``.
-RENEWALS_PER_HOUR = 20  # of mappings: half of its peers stay for hours
-# The part of a dead server's subscriptions that are replaced in the busiest minute, as seen by the
-# busiest survivor. ``tests/sim/test_server_load.py`` checks it.
-REPLACED_IN_A_MINUTE = 0.7
-# WireGuard's assumed time, relative to the responder's for a contact that comes singly, and for a
-# lookup in a batch.
-WIREGUARD_FACTOR = 1.0
-ADVISED_LOAD = 0.75  # of the busiest responder's core; beyond it, more responders are advised
-HEADROOM = 2  # for the memory of subscriptions, and for a crowd after an outage
+ADVISED_LOAD = 0.5  # of the busiest responder's capacity; the rest is for its busiest minute
+HEADROOM = 2  # for bursts, and for a crowd after an outage
 MIN_CORES = 2
 MIN_MEMORY_GB = 2
 PAIR_CORES = 16  # of each machine of a large shared gateway
 
+# The kernel's WireGuard. It finds a peer in hash tables of a fixed size, whose chains grow with the
+# fleet. Each link of a chain is assumed to miss all caches.
+HANDSHAKE_US = 4 * 45.0  # four X25519 operations
+PACKET_US = 10.0  # assumed, for the network stack and the cipher
+LINK_US = 0.5  # assumed
+KEY_BUCKETS = 2048  # by public key, for a handshake
+INDEX_BUCKETS = 8192  # by session index, for a packet
+KERNEL_PEER_KB = 2.0
+
 
 class Phase(Enum):
-    """The state of a cluster, which decides the load of its busiest server."""
+    """The state of a cluster: a period of ``messages``, and its seconds at all its servers."""
 
-    NORMAL = auto()
-    ONE_DOWN = auto()  # after the dead server's subscriptions have been replaced
-    FAILOVER = auto()  # the busiest minute after a server's death
-
-
-class Requests(NamedTuple):
-    """The requests of one agent that one server gets in a second."""
-
-    contacts: float
-    lookups: float  # without those of contacts
+    NORMAL = unit_costs.HOUR, SERVERS * 3600
+    ONE_DOWN = unit_costs.MEAN_MINUTE, 60
 
 
 class Needs(NamedTuple):
     """The resources that each server of a cluster uses, and the time for all agents to return."""
 
     responders: int
-    cores: float
-    responder_share: float  # of the one core that the busiest responder can use; part of ``cores``
-    replica_share: float  # likewise
+    process_cores: float
+    wireguard_cores: float
+    responder_share: float  # of the busiest responder's capacity
+    replica_share: float  # of the one core that the replica can use
     memory_gb: float
     outgoing_mbit_per_s: float
     return_s: float
@@ -79,7 +72,8 @@ class Needs(NamedTuple):
     @property
     def machine(self) -> tuple[int, int]:
         """The cores and gigabytes to buy. The responders get at most half of the cores."""
-        cores = _round_up(max(HEADROOM * self.cores, 2 * self.responders), MIN_CORES)
+        in_use = self.process_cores + self.wireguard_cores
+        cores = _round_up(max(HEADROOM * in_use, 2 * self.responders), MIN_CORES)
         return cores, _round_up(HEADROOM * self.memory_gb, MIN_MEMORY_GB)
 
 
@@ -103,61 +97,55 @@ class IdleLoad(NamedTuple):
     responder_share: float  # of a single responder's core
 
 
-def requests_per_s(servers: int, phase: Phase) -> Requests:
-    """Return the requests that the busiest of two or more equally near servers gets of an agent."""
-    alive = servers if phase is Phase.NORMAL else servers - 1
-    # Both ends of a contact subscribe at a second server. Subscriptions last for the TTL, an hour.
-    lookups_per_hour = 2 * CONTACTS_PER_HOUR + RENEWALS_PER_HOUR
-    lookups = lookups_per_hour / 3600 / alive
-    if phase is Phase.FAILOVER:
-        lost_subscriptions = PEERS * 2 / servers
-        lookups += lost_subscriptions / alive * REPLACED_IN_A_MINUTE / 60
-    return Requests(CONTACTS_PER_HOUR / 3600 / alive, lookups)
-
-
 def estimate(
-    agents: int, servers: int, responders: int = 1, phase: Phase = Phase.FAILOVER
+    agents: int, responders: int = 1, phase: Phase = Phase.ONE_DOWN, *, has_policy: bool = False
 ) -> Needs:
-    """Estimate the CPU, memory and bandwidth of the busiest server, by default at its worst.
+    """Estimate the CPU, memory and bandwidth of the busiest server. Raises NotPublishedError.
 
     ``responders`` is one of RESPONDER_COUNTS. Several need many tenants of similar size.
+    ``has_policy`` says that all tenants have access rules.
     """
-    scale = _published("server_scale")
-    extrapolate = partial(_idle_cost, agents=agents)
-    others = [
-        name
-        for name in PROCESSES
-        if name != "responder" and (f"sizing/idle/{SMALL_RUN:,} agents", f"{name} load") in scale
-    ]
-    requests = requests_per_s(servers, phase)
-    contacts_per_s = agents * requests.contacts
+    period, seconds = phase.value
+    counts = unit_costs.counts(unit_costs.POLICY if has_policy else unit_costs.NO_POLICY, period)
+    load = {kind: agents * count / seconds for kind, count in counts.items()}  # in a second
     moves_per_s = agents * MOVES_PER_DAY / 86_400
-    lookup_cores = agents * requests.lookups * _cost_s("lookup")
-    single_contact_us = median(_published("lookups")["contacts/100,000 peers", "processor time"])
-    wireguard_cores = WIREGUARD_FACTOR * (contacts_per_s * single_contact_us / 1e6 + lookup_cores)
-    # A responder only applies the moves that came to another server, so this is an upper bound.
-    move_cores = moves_per_s * _cost_s("move")
-    request_cores = contacts_per_s * _cost_s("contact") + lookup_cores + move_cores
-    single_responder_cores = extrapolate("responder load") / 100 + request_cores
-    responder_cores = single_responder_cores * responder_ratio(responders, "time of all")
-    replica_cores = moves_per_s * _cost_s("move", "replica")
-    idle_cores = sum(extrapolate(f"{process} load") for process in others) / 100
-    memory_mb = sum(extrapolate(f"{process} memory") for process in others)
+    work_cores = (unit_costs.work_us(load, prices()) + moves_per_s * _move_us()) / 1e6
+    each_cores = work_cores * responder_ratio(responders, "time of all") / responders
+    responder_cores = responders * unit_costs.cores_in_use(each_cores, load["all"] / responders)
+    move_cores = moves_per_s * figure("lookups", "moves/replica", "processor time") / 1e6
+    replica_cores = presence_cores(agents) + move_cores
+    small, large = measured_fleets()
+    base_cores = sum(_of_fleet(small, f"{each} load") for each in SERVER_PROCESSES) / 100
     return Needs(
         responders=responders,
-        cores=idle_cores + wireguard_cores + responder_cores + replica_cores,
-        responder_share=single_responder_cores * responder_ratio(responders, "time of the busiest"),
-        replica_share=extrapolate("replica load") / 100 + replica_cores,
-        memory_gb=(memory_mb + responders * extrapolate("responder memory")) / 1000,
-        outgoing_mbit_per_s=extrapolate("outgoing traffic"),
-        return_s=return_s(agents, median(scale[f"sizing/queue/{LARGE_RUN:,} agents", "rate"])),
+        process_cores=base_cores + responder_cores + replica_cores,
+        wireguard_cores=_wireguard_cores(agents, load),
+        responder_share=work_cores * responder_ratio(responders, "time of the busiest"),
+        replica_share=_of_fleet(small, "replica load") / 100 + replica_cores,
+        memory_gb=_memory_mb(agents, responders) / 1000,
+        outgoing_mbit_per_s=8 * load["sent bytes"] / 1e6,
+        return_s=return_s(agents, figure("server_scale", f"sizing/queue/{large:,} agents", "rate")),
     )
 
 
-def advise(agents: int, servers: int) -> Needs | None:
-    """Return the needs with the fewest responders that keep to ADVISED_LOAD, or None if none do."""
-    choices = [estimate(agents, servers, responders) for responders in RESPONDER_COUNTS]
-    return next((needs for needs in choices if needs.responder_share <= ADVISED_LOAD), None)
+def advise(agents: int) -> Needs:
+    """Return the needs with the fewest responders that keep to ADVISED_LOAD, or with the most."""
+    choices = [estimate(agents, responders) for responders in RESPONDER_COUNTS]
+    return next((needs for needs in choices if needs.responder_share <= ADVISED_LOAD), choices[-1])
+
+
+def measured_fleets() -> tuple[int, int]:
+    """Return the sizes of the two fleets that have run with tunnels. Raises NotPublishedError."""
+    series = published("server_scale").items()
+    sizes = [int(values[0]) for (_, metric), values in series if metric == "agents with peers"]
+    if not sizes:
+        raise NotPublishedError("server_scale")
+    return min(sizes), max(sizes)
+
+
+def presence_cores(agents: int) -> float:
+    """Return the load of presence in the leader's replica."""
+    return agents / MILLION * figure("growth", f"presence/{MILLION:,} hosts", "load")
 
 
 def responder_ratio(responders: int, metric: str) -> float:
@@ -165,12 +153,18 @@ def responder_ratio(responders: int, metric: str) -> float:
 
     The worst kind of message counts.
     """
-    measured = _published("responders")
-    kinds = {case.rpartition("/")[0] for case, _ in measured}
+    kinds = {case.rpartition("/")[0] for case, _ in published("responders")}
     return max(
-        median(measured[f"{kind}/{responders}", metric]) / median(measured[f"{kind}/1", metric])
+        figure("responders", f"{kind}/{responders}", metric)
+        / figure("responders", f"{kind}/1", metric)
         for kind in kinds
     )
+
+
+def further_peer() -> tuple[float, float]:
+    """Return upper bounds for a peer's microseconds in a check, and its bytes in a responder."""
+    cached_mb = _of_million("memory") - _of_million("memory of the tables")
+    return prices()["check"].us / PEERS, 1e6 * cached_mb / MILLION / PEERS
 
 
 def peak_memory_gb(engine: str, process: str) -> float:
@@ -178,7 +172,7 @@ def peak_memory_gb(engine: str, process: str) -> float:
     prefix = f"{engine}/{TENANTS_IN_LARGE_RUN:,} tenants/"
     peaks_mb = (
         max(values)
-        for (case, metric), values in _published("large_cluster").items()
+        for (case, metric), values in published("large_cluster").items()
         if case.startswith(prefix) and metric == f"{process} peak memory"
     )
     return max(peaks_mb) / 1000
@@ -202,29 +196,27 @@ def memory_for_further_responder(tenants: int) -> float:
     return HEADROOM * measured_gb * tenants / TENANTS_IN_LARGE_RUN
 
 
-def responder_limit(servers: int, responders: int) -> int:
-    """Return the number of agents that fills the busiest responder's core in a failover."""
-    return _agents_that_fill(lambda agents: estimate(agents, servers, responders).responder_share)
+def responder_limit(responders: int) -> int:
+    """Return the number of agents that fills the busiest responder while a server is down."""
+    return _agents_that_fill(lambda agents: estimate(agents, responders).responder_share)
 
 
-def replica_limit(servers: int) -> int:
+def replica_limit() -> int:
     """Return the number of agents that fills the replica's core."""
-    return _agents_that_fill(lambda agents: estimate(agents, servers).replica_share)
+    return _agents_that_fill(lambda agents: estimate(agents).replica_share)
 
 
 def idle_tenant_load(tenants: int) -> IdleLoad:
     """Return the load that idle tenants of shared gateways put on each server.
 
-    Each tenant's members cost as much as idle agents. Their measured messages are added at the
-    price of a poll, although an idle agent sends some of them too. Raises NotPublishedError.
+    Their measured messages have the price of a poll or of a check, whichever is higher. Raises
+    NotPublishedError.
     """
-    agents = len(SEATS) * tenants
-    agents_share = (_idle_cost("responder load", agents) - _idle_cost("responder load", 0)) / 100
     messages_per_s = tenants * _of_pair("idle", "messages of a tenant") / 60
     return IdleLoad(
-        agents=agents,
+        agents=len(SEATS) * tenants,
         datagrams_per_s=tenants * _of_pair("idle", "datagrams of a tenant") / 60,
-        responder_share=agents_share + messages_per_s * _cost_s("poll"),
+        responder_share=messages_per_s * max(prices()["poll"].us, prices()["check"].us) / 1e6,
     )
 
 
@@ -282,35 +274,75 @@ def return_s(agents: int, rate: float) -> float:
     return 2 * agents / rate + 1.1 * MAX_RETRY_S
 
 
-@cache
-def _published(benchmark: str) -> Series:
-    return group(read_published(benchmark))
+def _move_us() -> float:
+    """Return each responder's time for a move.
+
+    Only one server gets the registration, so this is an upper bound. Each gets the host's check,
+    and notifies all its peers. Each notification and acknowledgement count as contact and lookup.
+    """
+    notifications_us = PEERS * (prices()["contact"].us + prices()["lookup"].us)
+    registration_us = figure("lookups", "moves/responder", "processor time")
+    return registration_us + prices()["check"].us + notifications_us
 
 
-def _idle_cost(metric: str, agents: int) -> float:
-    """Return a server's metric with idle agents, on the line through the two measured fleets."""
-    scale = _published("server_scale")
-    small = median(scale[f"sizing/idle/{SMALL_RUN:,} agents", metric])
-    large = median(scale[f"sizing/idle/{LARGE_RUN:,} agents", metric])
-    return large + (large - small) / (LARGE_RUN - SMALL_RUN) * (agents - LARGE_RUN)
+def _wireguard_cores(agents: int, load: Mapping[str, float]) -> float:
+    """Return WireGuard's load, given the counts of each kind in a second."""
+    # A message has an answer, and a contact also a notification.
+    packets = 2 * load["all"] + load["contact"]
+    packets += sum(load[kind] for kind in unit_costs.KERNEL_PACKETS)
+    handshake_us = HANDSHAKE_US + LINK_US * agents / KEY_BUCKETS
+    packet_us = PACKET_US + LINK_US * agents / INDEX_BUCKETS / 2  # A hit ends halfway on average.
+    kernel_cores = (load["handshake"] * handshake_us + packets * packet_us) / 1e6
+    if not _may_use_wireguard_go(agents):
+        return kernel_cores
+    return max(kernel_cores, _on_the_line("wireguard-go load", agents) / 100)
+
+
+def _memory_mb(agents: int, responders: int) -> float:
+    """Return a server's memory. Each responder has all tables, and its own tenants' caches."""
+    responder_mb = max(
+        _on_the_line("responder memory", agents), _of_million("memory") * agents / MILLION
+    )
+    tables_mb = _on_the_line("responder memory", 0)
+    tables_mb += _of_million("memory of the tables") * agents / MILLION
+    others = (each for each in SERVER_PROCESSES if each != "responder")
+    others_mb = sum(_on_the_line(f"{each} memory", agents) for each in others)
+    wireguard_mb = KERNEL_PEER_KB * agents / 1000
+    if _may_use_wireguard_go(agents):
+        wireguard_mb = _on_the_line("wireguard-go memory", agents)
+    return responder_mb + (responders - 1) * tables_mb + others_mb + wireguard_mb
+
+
+def _may_use_wireguard_go(agents: int) -> bool:
+    """Return whether wireguard-go holds a fleet, and the measured ones have run on it."""
+    is_measured = any(metric == "wireguard-go load" for _, metric in published("server_scale"))
+    return is_measured and agents <= userspace.MAX_PEERS
+
+
+def _on_the_line(metric: str, agents: int) -> float:
+    """Return a server's metric on the line through the two measured fleets, which never falls."""
+    small, large = measured_fleets()
+    slope = max(0.0, _of_fleet(large, metric) - _of_fleet(small, metric)) / (large - small)
+    return _of_fleet(small, metric) + slope * (agents - small)
+
+
+def _of_fleet(agents: int, metric: str) -> float:
+    return figure("server_scale", f"sizing/{agents:,} agents/measured", metric)
+
+
+def _of_million(metric: str) -> float:
+    return figure("lookups", f"million/{MILLION:,} hosts", metric)
 
 
 def _of_pair(step: str, metric: str) -> float:
     """Return a figure of the case ``tenants`` of ``devices``. Raises NotPublishedError."""
-    if values := _published("devices").get((f"tenants/{step}", metric)):
-        return median(values)
-    raise NotPublishedError("devices")
-
-
-def _cost_s(kind: str, role: str = "responder") -> float:
-    """Return the CPU time that a process spends on one message in a batch."""
-    return median(_published("lookups")[f"batches/{kind}", f"time of the {role}"]) / 1e6
+    return figure("devices", f"tenants/{step}", metric)
 
 
 def _agents_that_fill(share: Callable[[int], float]) -> int:
-    """Return the fleet size at which the CPU estimate reaches one core, floored to 1,000."""
+    """Return the fleet size at which a share of a core reaches 1, floored to 10,000."""
     agents = int((1 - share(0)) / (share(1) - share(0)))
-    return agents - agents % 1_000
+    return agents - agents % 10_000
 
 
 def _round_up(value: float, minimum: int) -> int:

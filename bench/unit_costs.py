@@ -1,7 +1,7 @@
 """The published counts and prices of messages, and the responder's time that follows from them.
 
-The *counts* are one average agent's, from the benchmark ``messages``. A *price* is a responder's CPU
-time for one message when it is busy, from the case ``batches`` of ``lookups``.
+The *counts* are one average agent's, from the benchmark ``messages``. A *price* is a responder's
+CPU time for one message when it is busy, from the case ``batches`` of ``lookups``.
 """
 
 from collections.abc import Mapping

@@ -8,6 +8,7 @@ from functools import partial
 from pathlib import Path
 from statistics import median
 
+from wgmap.protocol.checks import PAGE_PEERS
 from wgmap.protocol.devices import DEVICE_PORT
 from wgmap.protocol.shared_gateways import FIRST_PORT, LAST_PORT, SLOTS
 from wgmap.wg import kernel
@@ -33,11 +34,13 @@ from wgmap_cluster.tls.connections import MAX_ADMITTED
 ROOT = Path(__file__).resolve().parent.parent
 sys.path.append(str(ROOT))  # The package bench is not installed.
 
-from bench import sizing  # noqa: E402
+from bench import sizing, unit_costs  # noqa: E402
+from bench.lookups.batches import WORK  # noqa: E402
 from bench.samples import KERNEL_BACKEND, NotPublishedError, group, read_published  # noqa: E402
 from bench.tenants import TARGETS as PAIR_TARGETS  # noqa: E402
 
-SIZED_SERVERS = 3
+SIZING = "docs/deploy/requirements.md#hardware-sizing-for-map-servers"
+SIZED_FLEETS = (10_000, 65_000, 200_000, 500_000, sizing.MILLION)  # besides those that have run
 
 
 def table(head: tuple[str, ...], rows: Iterable[tuple[str, ...]]) -> str:
@@ -178,15 +181,73 @@ def _contacts() -> str:
     return results.table(("a contact among", "median", "ratio"), rows)
 
 
+def _messages() -> str:
+    results = _Results("messages")
+    cases = unit_costs.NO_POLICY, unit_costs.POLICY, unit_costs.PREVIOUS
+    loads = [unit_costs.counts(case, unit_costs.HOUR) for case in cases]
+    sent = sorted({kind for load in loads for kind in unit_costs.messages_in(load)})
+    titles = {kind: kind for kind in sent} | {
+        "probe": "NAT probe that is answered",
+        "all": "**all that reach a responder**",
+        "quiet probe": "quiet NAT probe",
+        "handshake": "WireGuard handshake",
+        "keepalive": "WireGuard keepalive",
+    }
+    rows = (
+        (title, *(f"{load.get(kind, 0):,.1f}" for load in loads)) for kind, title in titles.items()
+    )
+    return results.table(("in an hour", *cases), rows)
+
+
+def _failover_messages() -> str:
+    results = _Results("messages")
+    cases = unit_costs.NO_POLICY, unit_costs.POLICY, unit_costs.PREVIOUS
+    periods = unit_costs.MEAN_MINUTE, unit_costs.BUSIEST_MINUTE, unit_costs.RETURN_MINUTE
+    rows = (
+        (period, *(f"{results.median(f'{case}/{period}', 'all'):.2f}" for case in cases))
+        for period in periods
+    )
+    return results.table(("messages at one server", *cases), rows)
+
+
 def _batches() -> str:
     results = _Results("lookups", "batches/")
+    time = "processor time"
     rows = []
-    for kind in results.cases:
-        datagrams = f"{results.median(kind, 'datagrams'):.0f}"
-        for role in ("responder", "replica") if kind == "move" else ("responder",):
-            time_us = results.median(kind, f"time of the {role}")
-            rows.append((kind, datagrams, role, f"{time_us:,.0f} µs"))
-    return results.table(("one", "datagrams", "process", "median"), rows)
+    for kind in results.groups:
+        ours_us = results.median(f"{kind}/{unit_costs.CURRENT}", time)
+        previous = f"{kind}/{unit_costs.PREVIOUS}"
+        if previous in results.cases:
+            previous_us = results.median(previous, time)
+            comparison = f"{previous_us:,.0f} µs", f"{ours_us / previous_us:.2f}"
+        else:
+            contact_us = results.median(f"contact/{unit_costs.PREVIOUS}", time)
+            comparison = "none", f"{ours_us / contact_us:.2f} of a contact"
+        title = "an agent's busiest minute after a death" if kind == WORK else kind
+        rows.append((title, f"{ours_us:,.0f} µs", *comparison))
+    return results.table(("one", unit_costs.CURRENT, unit_costs.PREVIOUS, "ratio"), rows)
+
+
+def _move_costs() -> str:
+    results = _Results("lookups", "moves/")
+    rows = ((role, f"{results.median(role, 'processor time'):,.0f} µs") for role in results.cases)
+    return results.table(("a move in the", "median"), rows)
+
+
+def _million() -> str:
+    results = _Results("lookups", "million/")
+    [case] = results.cases
+    figures = (
+        ("messages in a second", "offered", "{:,.0f}"),
+        ("unanswered", "unanswered", "{:.3f} %"),
+        ("median wait", "median latency", "{:,.1f} ms"),
+        ("99th percentile", "99th percentile", "{:,.1f} ms"),
+        ("the responder's CPU load", "load", "{:.0f} % of a core"),
+        ("its memory with only the tables", "memory of the tables", "{:,.0f} MB"),
+        ("with all subscriptions and cached records", "memory", "{:,.0f} MB"),
+    )
+    rows = ((title, form.format(results.median(case, metric))) for title, metric, form in figures)
+    return results.table((f"with {case}", "result"), rows)
 
 
 def _protocols() -> str:
@@ -546,6 +607,7 @@ def _headline() -> str:
     pauses = _Results("failover", "pauses/")
     victims = ("a follower", "the leader")
     pause_ms = max(max(pauses.values(victim, "pause in lookups")) for victim in victims)
+    cores, memory_gb = sizing.advise(sizing.MILLION).machine
     move_s = _Results("roaming", "moves/").median("both move at once/wgmap", "pause")
     rows = (
         (
@@ -573,6 +635,10 @@ def _headline() -> str:
             "largest sizes that have run, each on its own and without delay",
             f"**{sizing.TENANTS_IN_LARGE_RUN:,} tenants** in a cluster;"
             f" **{sizing.measured_pair().tenants:,}** on a pair of gateways",
+        ),
+        (
+            f"agents of three servers while one is down, [computed]({SIZING}) from unit costs",
+            f"**{sizing.MILLION:,}**, with {cores} cores and {memory_gb} GB each",
         ),
     )
     head = f"[measured](docs/internals/benchmarks.md) with {pauses.backend}, at 20 ms one-way delay"
@@ -637,38 +703,38 @@ def _paper() -> str:
 
 
 def _advised_sizes() -> dict[int, sizing.Needs]:
-    """Return the needs of three servers by fleet size, for the sizes that leave a reserve."""
-    sizes = (sizing.SMALL_RUN, 10_000, sizing.LARGE_RUN, 30_000, 50_000, 65_000, 100_000)
-    advice = {agents: sizing.advise(agents, SIZED_SERVERS) for agents in sizes}
-    return {agents: needs for agents, needs in advice.items() if needs}
+    """Return the needs of each of three servers, by fleet size."""
+    sizes = sorted({*sizing.measured_fleets(), *SIZED_FLEETS})
+    return {agents: sizing.advise(agents) for agents in sizes}
 
 
 def _sizing() -> str:
     rows = []
     for agents, needs in _advised_sizes().items():
         cores, memory_gb = needs.machine
-        basis = "interpolated" if agents < sizing.LARGE_RUN else "**extrapolated**"
         rows.append(
             (
                 f"{agents:,}",
-                f"{SIZED_SERVERS}, with {cores} cores and {memory_gb} GB each",
+                f"{sizing.SERVERS}, with {cores} cores and {memory_gb} GB each",
                 str(needs.responders),
-                f"{needs.cores:.1f}",
+                f"{needs.process_cores:.1f}",
+                f"{needs.wireguard_cores:.1f}",
                 f"{needs.memory_gb:.1f} GB",
                 f"{needs.outgoing_mbit_per_s:.1f} Mbit/s",
                 f"{math.ceil(needs.return_s / 60)} min",
-                "measured" if agents in (sizing.SMALL_RUN, sizing.LARGE_RUN) else basis,
+                "has run, at one server" if agents in sizing.measured_fleets() else "**computed**",
             )
         )
     head = (
         "agents",
         "servers to buy",
         "responders",
-        "CPU cores in use, in a failover",
+        "cores in use by wgmap",
+        "by WireGuard",
         "memory in use",
-        "idle outgoing traffic",
+        "outgoing traffic",
         "time to re-register all agents",
-        "idle cost",
+        "this size",
     )
     return table(head, rows)
 
@@ -676,14 +742,21 @@ def _sizing() -> str:
 def _responder_load() -> str:
     rows = []
     for agents, advised in _advised_sizes().items():
-        phases = (
-            sizing.estimate(agents, SIZED_SERVERS, advised.responders, phase)
-            for phase in sizing.Phase
-        )
+        estimate = partial(sizing.estimate, agents, advised.responders)
+        phases = estimate(sizing.Phase.NORMAL), estimate(), estimate(has_policy=True)
         loads = (f"{100 * needs.responder_share:.0f} %" for needs in phases)
         rows.append((f"{agents:,}", str(advised.responders), *loads))
-    phases_head = ("all servers up", "one server down", "the busiest minute of the failover")
+    phases_head = ("all servers up", "one server down", "the same, if all tenants have a policy")
     return table(("agents", "responders", *phases_head), rows)
+
+
+def _further_peer() -> str:
+    time_us, size = sizing.further_peer()
+    return (
+        f"Each further peer of an agent costs a responder at most {time_us:.0f} µs in each check,"
+        f" and {size:.0f} bytes. A check lists {PAGE_PEERS} peers in a page, and each further page"
+        " is another message.\n"
+    )
 
 
 def _responders() -> str:
@@ -703,14 +776,18 @@ def _first_limit() -> str:
     limits = [
         (MAX_PEERS, "wireguard-go holds no more peers", "use the kernel's WireGuard"),
         (kernel.MAX_PEERS, "the kernel's WireGuard holds no more peers", "add a cluster"),
-        (sizing.replica_limit(SIZED_SERVERS), "the replica's core is full", "add a cluster"),
+        (sizing.replica_limit(), "the replica's core is full", "add a cluster"),
     ]
     for responders in sizing.RESPONDER_COUNTS:
-        agents = sizing.responder_limit(SIZED_SERVERS, responders)
-        limit = f"with `responders = {responders}`, the busiest one's core is full in a failover"
+        agents = sizing.responder_limit(responders)
+        limit = f"with `responders = {responders}`, the busiest is full while a server is down"
         is_most = responders == max(sizing.RESPONDER_COUNTS)
         limits.append((agents, limit, "add servers or a cluster" if is_most else "add responders"))
-    rows = ((f"{agents:,}", limit, remedy) for agents, limit, remedy in sorted(limits))
+    rows = (
+        (f"{agents:,}", limit, remedy)
+        for agents, limit, remedy in sorted(limits)
+        if agents <= kernel.MAX_PEERS
+    )
     return table(("agents (computed)", "limit", "remedy"), rows)
 
 
@@ -755,15 +832,27 @@ def _pair_summary() -> str:
     )
 
 
-def _idle_fleets() -> str:
-    results = _Results("server_scale", "sizing/idle/")
+def _busy_fleets() -> str:
+    results = _Results("server_scale", "sizing/")
+    own = "load without WireGuard"
     rows = []
-    for case in results.cases:
-        load = results.total(case, " load")
-        memory = results.total(case, " memory")
-        traffic = results.median(case, "outgoing traffic")
-        rows.append((case, f"{load:.0f} % of a core", f"{memory:,.0f} MB", f"{traffic:.2f} Mbit/s"))
-    return results.table(("fleet", "CPU", "memory", "outgoing traffic"), rows)
+    for agents in sizing.measured_fleets():
+        case = f"{agents:,} agents/measured"
+        measured = results.median(case, own)
+        computed = results.median(f"{agents:,} agents/computed", own)
+        rows.append(
+            (
+                f"{agents:,}",
+                f"{results.median(case, 'messages'):,.0f}",
+                f"{measured:.1f} %",
+                f"{computed:.1f} %",
+                f"{measured / computed:.2f}",
+                f"{results.total(case, ' load'):.0f} %",
+                f"{results.total(case, ' memory'):,.0f} MB",
+            )
+        )
+    loads = "load of a core", "computed", "ratio", f"with {results.backend}"
+    return results.table(("agents", "messages a second", *loads, "memory of all"), rows)
 
 
 def _overload() -> str:
@@ -859,7 +948,11 @@ SECTIONS: dict[str, Callable[[], str]] = {
     "nat-changes": _nat_changes,
     "lookups": _lookups,
     "contacts": _contacts,
+    "messages": _messages,
+    "failover-messages": _failover_messages,
     "batches": _batches,
+    "move-costs": _move_costs,
+    "million": _million,
     "protocols": _protocols,
     "hostile": _hostile,
     "growth": _growth,
@@ -889,7 +982,8 @@ SECTIONS: dict[str, Callable[[], str]] = {
     "idle-tenants": _idle_tenants,
     "pair-size": _pair_size,
     "pair-summary": _pair_summary,
-    "idle-fleets": _idle_fleets,
+    "busy-fleets": _busy_fleets,
+    "further-peer": _further_peer,
     "overload": _overload,
     "ports": _ports,
     "limits": _limits,

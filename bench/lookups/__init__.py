@@ -4,6 +4,7 @@ from bench.lookups import batches, contacts, million, moves, protocols, rate
 from bench.lookups.batches import WORK
 from bench.runner import Benchmark
 from bench.samples import Target
+from bench.sizing import MILLION
 from bench.unit_costs import CURRENT, PREVIOUS
 
 
@@ -27,6 +28,6 @@ BENCHMARK = Benchmark(
         _of_previous_release("contact", "contact", 0.45),
         _of_previous_release("check", "contact", 0.45),
         _of_previous_release(WORK, WORK, 0.15),
-        Target.at_most(f"million/{million.HOSTS:,} hosts", "unanswered", 0.1),
+        Target.at_most(f"million/{MILLION:,} hosts", "unanswered", 0.1),
     ],
 )

@@ -1,12 +1,12 @@
 """A responder's CPU time for each kind of message, beside that of the previous release.
 
-The two take turns, each with its usual limits and ordinary ``hosts`` in many small tenants. Messages
-come in batches, so a responder seldom wakes up for a single one. These prices therefore decide how
-much a server can do, and ``bench.sizing`` uses them. A contact includes its acknowledgement, if the
-responder asks for one.
+The two take turns, each with its usual limits and ordinary ``hosts`` in many small tenants.
+Messages come in batches, so a responder seldom wakes up for a single one. These prices therefore
+decide how much a server can do, and ``bench.sizing`` uses them. A contact includes its
+acknowledgement, if the responder asks for one.
 
-The *work* of the busiest minute after a server's death is each release's published count of messages
-(``bench.messages``), at the prices of this run.
+The *work* of the busiest minute after a server's death is each release's published count of
+messages (``bench.messages``), at the prices of this run.
 """
 
 import random

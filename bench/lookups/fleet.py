@@ -120,7 +120,7 @@ class Fleet:
         return Request(host.control_address.packed, data)
 
     def _check(self, host: Host, nearest: int) -> Request:
-        # These hosts never registered, so they know no stamp. The responder compares it all the same.
+        # These hosts never registered, so their stamp is wrong. It is compared all the same.
         is_renewing = self._rng.random() < RENEWING_CHECKS
         stamp = bytes(STAMP_BYTES) if is_renewing else checks.NO_STAMP
         nonce = self._rng.getrandbits(56)

@@ -14,17 +14,24 @@ from itertools import islice
 
 from bench import unit_costs
 from bench.lookups import hosts
-from bench.lookups.fleet import FIRST_PORT, Fleet, Request, is_notification, network, start_responder
+from bench.lookups.fleet import (
+    FIRST_PORT,
+    Fleet,
+    Request,
+    is_notification,
+    network,
+    start_responder,
+)
 from bench.lookups.hosts import Host
 from bench.runner import Run
 from bench.samples import LOST, Sample, quantile
+from bench.sizing import MILLION
 from bench.support.usage import Meter
 from wgmap.clock import now
 from wgmap.lisp.codec import NONCE
 from wgmap.protocol.timing import ANSWER_TIMEOUT_S
 from wgmap_chaos.lab.errors import LabError
 
-HOSTS = 1_000_000
 RATE = 9_000  # messages a second, without the acknowledgements that the responder asks for
 SECONDS = 60
 TICK_S = 0.001  # The messages that are due within it are sent together.
@@ -42,7 +49,7 @@ KINDS: dict[str, Callable[[Fleet, Host], Request]] = {
 
 def measure(run: Run) -> Iterator[Sample]:
     """Yield the part of the messages without an answer, and the responder's load and memory."""
-    size = run.size(HOSTS, short=500)
+    size = run.size(MILLION, short=500)
     rate, seconds = run.size((RATE, SECONDS), short=(200, 1))
     case = f"{size:,} hosts"
     with network(run) as sockets, start_responder(run, sockets, size) as pid:

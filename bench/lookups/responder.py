@@ -2,8 +2,8 @@
 
     python responder.py STATE_DIR PORT PROBE_PORT RELAY_KEY
 
-It has the usual limits, a relay, and raw sockets for NAT probes. The previous release runs this file
-too, so it may import only what both releases have.
+It has the usual limits, a relay, and raw sockets for NAT probes. The previous release runs this
+file too, so it may import only what both releases have.
 """
 
 import asyncio

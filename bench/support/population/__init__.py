@@ -11,6 +11,7 @@ import socket
 from collections import defaultdict
 from functools import cached_property
 from ipaddress import IPv6Address, IPv6Network
+from statistics import mean
 from typing import NamedTuple, TypeAlias
 
 from bench.samples import LOST
@@ -19,18 +20,23 @@ from wgmap.clock import now
 from wgmap.identifiers import TenantId
 from wgmap.protocol.cluster_key import ClusterKey
 from wgmap.wg.keys import PrivateKey, PublicKey
+from wgmap_agent.core.nonces import Purpose
+from wgmap_agent.core.schedule import NEVER
 from wgmap_chaos.crowd.crowd import Crowd
 from wgmap_chaos.crowd.environment import Environment
 from wgmap_chaos.crowd.events import Acknowledgement
+from wgmap_chaos.crowd.host import Host
 from wgmap_chaos.crowd.identity import EndpointKind, Identity, ServerEndpoint, tenant_name
 from wgmap_chaos.crowd.members import OVERLAY, Member
 from wgmap_chaos.lab.namespace import socket_in
+from wgmap_chaos.run.fleet import CONTACTS_PER_HOUR, PEERS
+from wgmap_chaos.workloads import circles
 
 OVERLAY6 = IPv6Network("fd66::1:0:0/96")
 QUEUE_WINDOW = 32  # agents that start at a time; with more, they would repeat their messages
 BOOT_SPREAD_S = 1.0  # of agents that start "at once"
 SETTLE_POLL_S = 0.1
-TIMEOUT_S = 600.0
+TIMEOUT_S = 900.0
 
 Bodies: TypeAlias = list[dict[str, object]]  # for the admin API
 
@@ -40,6 +46,14 @@ class Return(NamedTuple):
 
     times_s: list[float]  # from its start to each agent's registration, in order; LOST for none
     counters: dict[str, int]  # of the messages that all agents sent and received
+    max_lag_s: float  # of the crowd's timers
+
+
+class Traffic(NamedTuple):
+    """What agents with peers have sent to their server."""
+
+    per_s: dict[str, float]  # messages, by kind
+    peers: float  # of the average agent
     max_lag_s: float  # of the crowd's timers
 
 
@@ -100,6 +114,41 @@ class Population:
         async with asyncio.timeout(TIMEOUT_S):
             await asyncio.gather(*(work() for _ in range(QUEUE_WINDOW)))
         return (stop - start) / (now() - started_at)
+
+    async def meet_peers(self, start: int, stop: int) -> None:
+        """Give the agents of some whole tenants the sizing's peers, for good. Raises StuckError."""
+        for host in self._hosts[start:stop]:
+            host.active_s = NEVER
+        queue = iter(range(start, stop))
+
+        async def work() -> None:
+            for number in queue:
+                await circles.meet(self._crowd, self._hosts[number], self._circle(number))
+
+        await asyncio.gather(*(work() for _ in range(QUEUE_WINDOW)))
+
+    async def make_contacts(self, seconds: float) -> Traffic:
+        """Let the agents contact their peers at the sizing's rate, and count what they send."""
+        rng = self._environment.rng
+        counters = self._environment.counters
+        counters.clear()
+        self._crowd.max_lag_s = 0.0
+        contacts = 0
+        rate = len(self._hosts) * CONTACTS_PER_HOUR / 3600
+        started_at = next_at = now()
+        while (next_at := next_at + rng.expovariate(rate)) < started_at + seconds:
+            await asyncio.sleep(next_at - now())
+            number = rng.randrange(len(self._hosts))
+            peer = rng.choice(self._circle(number))
+            self._hosts[number].look_up(now(), peer.identity.eids[0], Purpose.CONTACT)
+            contacts += 1
+        await asyncio.sleep(started_at + seconds - now())
+        checks = counters["check_sent"]
+        others = counters["messages"] - checks - contacts
+        counts = {"contact": contacts, "check": checks, "other": others}
+        per_s = {kind: count / (now() - started_at) for kind, count in counts.items()}
+        peers = mean(host.active_peers for host in self._hosts)
+        return Traffic(per_s, peers, self._crowd.max_lag_s)
 
     async def settle(self) -> float:
         """Wait until all agents have finished their start, and return the seconds that it took.
@@ -183,6 +232,11 @@ class Population:
         load = Load(self._environment, self._hosts)
         self._environment.observer = load
         return load
+
+    def _circle(self, number: int) -> list[Host]:
+        first = number - number % HOSTS_PER_TENANT
+        tenant = self._hosts[first : first + HOSTS_PER_TENANT]
+        return circles.circle_of(self._hosts[number], tenant, PEERS)
 
     async def _switch_off(self, start: int, stop: int) -> None:
         for host in self._hosts[start:stop]:

@@ -25,6 +25,7 @@ from wgmap.addresses import Endpoint
 from wgmap.lisp import codec
 from wgmap.lisp.messages import NOTIFIES, MapRequest
 from wgmap.protocol import extension
+from wgmap_agent.core.hosting import Hosting
 from wgmap_agent.core.prefixes import is_inside
 from wgmap_agent.core.settings import Settings
 from wgmap_chaos.run.fleet import CONTACTS_PER_HOUR
@@ -44,7 +45,9 @@ FIRST_HOST = 40  # Lower numbers have the servers' addresses.
 IP_AND_UDP_BYTES = 28
 # Rare dumps of WireGuard and no ML-KEM make the simulation fast. Without ML-KEM no tunnel becomes
 # dormant, so a stranger is forgotten after the idle timeout, and can be met again.
-SETTINGS = Settings(poll_s=4.0, post_quantum="off")
+# The slowdown of drift checks is given by position, because the releases name it differently.
+_RARE_DUMPS = Hosting(False, 3.0, quiet_poll_s=12.0, has_other_firewall=False)
+SETTINGS = Settings(hosting=_RARE_DUMPS, poll_s=4.0, post_quantum="off")
 
 # The kinds of load that no responder has.
 HANDSHAKE = "handshake"
@@ -70,7 +73,7 @@ class Event(NamedTuple):
 
 
 class BusyLab(Lab):
-    """A lab whose servers are equally near, and record their load. The hosts start by themselves."""
+    """A lab whose servers are equally near, and record their load. Its hosts start unasked."""
 
     def __init__(self, hosts: int = HOSTS, *, seed: int = 1, has_policy: bool = False) -> None:
         super().__init__(seed=seed, delay=DELAY_S, agents=0, servers=SERVERS, settings=SETTINGS)
