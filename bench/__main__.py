@@ -82,7 +82,8 @@ def _git(*arguments: str) -> str:
 def measure(benchmark: Benchmark, cases: Sequence[str], run: Run) -> Iterator[Record]:
     """Run the cases one after another, and put the name of its case in front of each sample."""
     origin = describe_origin()
-    run.prioritize()
+    if not benchmark.only_counts:
+        run.prioritize()
     for case in cases:
         click.echo(f"measuring: {case}", err=True)
         for sample in benchmark.cases[case](run):

@@ -54,4 +54,5 @@ BENCHMARK = Benchmark(
         Target.at_most(f"{NO_POLICY}/{MEAN_MINUTE}", "all", 0.6),
         Target.at_most(f"{NO_POLICY}/{BUSIEST_MINUTE}", "all", 1.0),
     ],
+    only_counts=True,
 )

@@ -123,6 +123,7 @@ class Benchmark:
     With ``x_metric``, its plot has a line for each other metric of the same unit, over that one.
     With ``y_unit`` too, the lines are the metrics of that unit, over a logarithmic axis.
     ``takes_responders`` says that all its cases follow ``Run.responders``.
+    ``only_counts`` says that it measures no time, and so needs no priority over other work.
     """
 
     summary: str
@@ -131,3 +132,4 @@ class Benchmark:
     x_metric: str | None = None
     y_unit: str | None = None
     takes_responders: bool = False
+    only_counts: bool = False
