@@ -22,6 +22,7 @@ from wgmap_chaos.lab.topology import Engine, GroupOptions, Nat, NatGroup
 
 ROOT = Path(__file__).resolve().parent.parent
 TENANTS_VARIABLE = "WGMAP_BENCH_TENANTS"  # overrides the largest number of tenants
+HOSTS_VARIABLE = "WGMAP_BENCH_HOSTS"  # overrides the largest fleet that has peers
 T = TypeVar("T")
 
 
@@ -122,6 +123,7 @@ class Benchmark:
     With ``x_metric``, its plot has a line for each other metric of the same unit, over that one.
     With ``y_unit`` too, the lines are the metrics of that unit, over a logarithmic axis.
     ``takes_responders`` says that all its cases follow ``Run.responders``.
+    ``only_counts`` says that it measures no time, and so needs no priority over other work.
     """
 
     summary: str
@@ -130,3 +132,4 @@ class Benchmark:
     x_metric: str | None = None
     y_unit: str | None = None
     takes_responders: bool = False
+    only_counts: bool = False
