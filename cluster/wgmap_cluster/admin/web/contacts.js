@@ -154,7 +154,7 @@ function isNew(contact) {
 // Merge both directions of a pair into one line, with the newer age and the worse state.
 function joined(contacts) {
   const pairs = new Map();
-  const rank = { acknowledged: 0, pending: 1, timed_out: 2 };
+  const rank = { sent: 0, pending: 1, timed_out: 2 };
   for (const contact of contacts) {
     const [a, b] = [contact.peer, contact.notified_about].map((name) => nodeKey(name, contact.tenant)).sort();
     const state = contact.notifications.map((notification) => notification.state).sort((x, y) => rank[x] - rank[y])[0];
