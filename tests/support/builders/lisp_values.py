@@ -23,6 +23,7 @@ from wgmap.lisp.messages import (
     RequestRecord,
     XtrId,
 )
+from wgmap.lisp.records import STAMP_BYTES
 
 flags = st.booleans()
 bytes_8 = st.integers(0, 255)
@@ -91,6 +92,7 @@ records = st.builds(
     peer_name=peer_names,
     partial=flags,
     is_exit=flags,
+    stamp=st.just(b"") | st.binary(min_size=STAMP_BYTES, max_size=STAMP_BYTES),
 )
 authentications = st.builds(Authentication, bytes_8, bytes_8, st.binary(max_size=40))
 map_requests = st.builds(
@@ -126,7 +128,7 @@ map_registers = st.builds(
     want_notify=flags,
     xtr=xtrs,
 )
-map_notifies = st.builds(MapNotify, nonces, tuples(records), authentications, xtrs)
+map_notifies = st.builds(MapNotify, nonces, tuples(records), authentications, xtrs, want_ack=flags)
 map_notify_acks = st.builds(MapNotifyAck, nonces, tuples(records), authentications, xtrs)
 
 

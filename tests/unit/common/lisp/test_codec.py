@@ -51,6 +51,7 @@ CANNOT_BE_WRITTEN: dict[str, Message] = {
     ),
     "peer ID of 65 bits": MapReply(1, (replace(RECORD, peer_id=PeerId(1 << 64)),)),
     "peer name": MapReply(1, (replace(RECORD, peer_id=PeerId(1), peer_name="two words"),)),
+    "stamp of 15 bytes": MapReply(1, (replace(RECORD, stamp=bytes(15)),)),
     "priority": with_locator(priority=256),
     "weight": with_locator(weight=-1),
     "port 0": with_locator(port=0),

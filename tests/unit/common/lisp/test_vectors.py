@@ -12,6 +12,7 @@ from wgmap.lisp.messages import (
     CodecError,
     Encapsulated,
     LocatorForm,
+    MapNotify,
     MapRegister,
     MapReply,
     MapRequest,
@@ -87,7 +88,10 @@ def _record_facts(message: MapReply | Authenticated) -> dict[str, object]:
         "locators": len(record.locators),
         "peer_id": record.peer_id,
         "peer_name": record.peer_name,
+        "stamp": record.stamp.hex(),
     }
+    if isinstance(message, MapNotify):
+        found["N"] = int(not message.want_ack)
     if not isinstance(message, MapReply):
         authentication = message.authentication
         found |= {"keyid": authentication.key_id, "alg": authentication.algorithm}
