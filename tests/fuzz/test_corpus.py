@@ -57,3 +57,7 @@ def test_the_uapi_parser_accepts_some_corpus_inputs() -> None:
 def test_no_corpus_input_of_a_hostile_peer_breaks_an_invariant(path: Path) -> None:
     reached = check_siege(path.read_bytes())
     assert reached[REACHES[path.name]], "the input no longer does what its name says"
+
+
+def test_the_checks_of_a_hostile_peer_get_stamps() -> None:
+    assert any(check_siege(path.read_bytes())["stamp"] for path in sorted(SIEGES.iterdir()))

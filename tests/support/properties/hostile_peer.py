@@ -28,10 +28,11 @@ from support.sim.agents.application import ip_packet
 from support.sim.registering import Registering
 from support.stand_in import StandIn
 from wgmap.addresses import Endpoint, HostPort, IPAddress, host_prefix
-from wgmap.identifiers import DEFAULT_TENANT, PeerNumber
+from wgmap.identifiers import DEFAULT_TENANT, PeerId, PeerNumber
 from wgmap.lisp.codec import decode
 from wgmap.lisp.messages import LISP_PORT, MapNotify, MapReply
-from wgmap.protocol import extension, joining
+from wgmap.lisp.sync_token import NOTHING_HELD, UNKNOWN, SyncToken
+from wgmap.protocol import checks, extension, joining
 from wgmap.protocol.dns import DNS_PORT, MAX_BYTES
 from wgmap.wg.interface import InterfaceState, PeerState
 from wgmap.wg.keys import PrivateKey, PublicKey
@@ -284,11 +285,32 @@ class Siege:
 
     def attack(self) -> None:
         self.probe()
+        self.send_check()
         # A long attack takes as much time as twenty other inputs, so most are cut short.
         count = None if self.choices.number(32) == 31 else 5
         for datagram in islice(self.attacker.attack(), count):
             for _ in range(min(datagram.copies, MAX_COPIES)):
                 self.send(datagram)
+
+    def send_check(self) -> None:
+        """Send a page of a check, with peers that exist and with others.
+
+        Its content follows from the number of Map-Registers so far. It reads none of the input, so
+        each entry of the fuzzer's corpus still selects the attacks for which it was kept.
+        """
+        rng = random.Random(self.server.counted("registration.received"))
+        known = [peer.id for peer in self.server.driver.machine.state.peers.values()]
+        candidates = [*known, PeerId(0), PeerId((1 << 64) - 1)]
+        peers = tuple(rng.choices(candidates, k=rng.choice((0, 3, checks.PAGE_PEERS))))
+        token = SyncToken(UNKNOWN, rng.choice((0, 1, NOTHING_HELD))).encode()
+        check = checks.Check(1, token, peers, rng.random() < 0.7, rng.randbytes(16))
+        sent = self.server.receive(HOSTILE, checks.encode(check))
+        for each in sent[:1]:
+            answer = checks.decode_answer(each.datagram)
+            assert not answer.is_renewed, "a guessed stamp renews a registration"
+            self.reached["stamp"] += any(answer.stamps)
+        assert all(each.destination == HOSTILE_SOURCE for each in sent), "a check notifies others"
+        self.deliver(sent)
 
     def send(self, datagram: Datagram) -> None:
         if datagram.port != DNS_PORT:
