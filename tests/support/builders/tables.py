@@ -19,7 +19,8 @@ from wgmap.lisp.messages import (
     RequestRecord,
 )
 from wgmap.lisp.messages import Locator as Endpoint
-from wgmap.protocol import holding
+from wgmap.lisp.sync_token import UNKNOWN, SyncToken
+from wgmap.protocol import checks, holding
 from wgmap_cluster.responder.actions import Action, Requeue, Send
 from wgmap_cluster.responder.limits import Settings
 from wgmap_cluster.responder.service import Service
@@ -166,7 +167,7 @@ def give(service: Service, datagram: bytes, source: Source, now: float) -> list[
 
 def lose_subscriptions(service: Service) -> None:
     """Drop all subscriptions as a full table does: unlike a restart, that tells no agent."""
-    subscriptions = service._notifier._subscriptions
+    subscriptions = service._notifier.subscriptions
     for subject in subscriptions.subjects():
         for agent in list(subscriptions.agents_of(subject)):
             subscriptions.discard(subject, agent)
@@ -216,6 +217,12 @@ class Network:
     ) -> list[Action]:
         return self.send(name, request(*eids, tenant=tenant, refresh=refresh, nonce=nonce))
 
+    def check(self, name: str, *peers: str, is_last_page: bool = True) -> list[Action]:
+        """Send the check of an agent that knows all revocations, and holds these peers."""
+        token = SyncToken(UNKNOWN, self.service.consumer.tables.newest_revocation)
+        ids = tuple(PeerId(number(peer)) for peer in peers)
+        return self.send(name, checks.encode(checks.Check(1, token.encode(), ids, is_last_page)))
+
     def tick(self, seconds: float) -> list[Action]:
         """Advance time, ticking the service whenever it is due."""
         end = self.now + seconds
@@ -230,11 +237,12 @@ class Network:
         return actions
 
     def acknowledge(self, actions: list[Action]) -> list[Action]:
-        """Acknowledge all notifications in ``actions``; return the resulting actions."""
+        """Acknowledge the notifications in ``actions`` that ask for it; return what follows."""
         following: list[Action] = []
         for address, notify in notifies(actions):
-            ack = encode(MapNotifyAck(notify.nonce, notify.records))
-            following += give(self.service, ack, (address, 4342), self.now)
+            if notify.want_ack:
+                ack = encode(MapNotifyAck(notify.nonce, notify.records))
+                following += give(self.service, ack, (address, 4342), self.now)
         return following
 
 
@@ -252,12 +260,16 @@ def told(actions: list[Action]) -> list[ToReplica]:
     return [action for action in actions if not isinstance(action, Send | Requeue)]
 
 
+def _plain_lisp(actions: list[Action]) -> list[Send]:
+    extensions = holding.MESSAGE, checks.MESSAGE
+    return [send for send in sent(actions) if not send.datagram.startswith(extensions)]
+
+
 def replies(actions: list[Action]) -> list[MapReply]:
-    messages = [decode(action.datagram) for action in sent(actions)]
+    messages = [decode(action.datagram) for action in _plain_lisp(actions)]
     return [message for message in messages if isinstance(message, MapReply)]
 
 
 def notifies(actions: list[Action]) -> list[tuple[str, MapNotify]]:
-    lisp = (send for send in sent(actions) if not send.datagram.startswith(holding.MESSAGE))
-    messages = [(send.destination[0], decode(send.datagram)) for send in lisp]
+    messages = [(send.destination[0], decode(send.datagram)) for send in _plain_lisp(actions)]
     return [(to, message) for to, message in messages if isinstance(message, MapNotify)]

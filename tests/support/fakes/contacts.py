@@ -29,9 +29,7 @@ class Responders:
         self.device_usage: dict[PeerNumber, DeviceUsage] = {}
         self.unconfirmed: list[UnconfirmedHost] = []
 
-    def tell(
-        self, agent: int, subject: int, age_s: float = 0.0, state: str = "acknowledged"
-    ) -> None:
+    def tell(self, agent: int, subject: int, age_s: float = 0.0, state: str = "sent") -> None:
         """Record that an agent was notified about a peer."""
         assert self.known is not None
         self.known.append(Contact(PeerNumber(agent), PeerNumber(subject), age_s, state))

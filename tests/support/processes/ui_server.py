@@ -181,7 +181,7 @@ def talk(responders: Responders) -> None:
         other = rng.choice((1, 2, 3, 4, MANY + 21))
         age_s = rng.uniform(1, 60 * number + 5)
         responders.tell(peer, other, age_s)
-        responders.tell(other, peer, age_s, "timed_out" if number == 20 else "acknowledged")
+        responders.tell(other, peer, age_s, "timed_out" if number == 20 else "sent")
 
 
 async def run(directory: Path, count: int) -> None:

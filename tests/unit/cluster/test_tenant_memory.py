@@ -10,7 +10,7 @@ from collections.abc import Callable
 from support.builders import tables
 from wgmap.identifiers import PeerNumber, TenantId
 from wgmap.protocol import parts
-from wgmap_cluster.responder import answers, backlog, lookups, notifier, outbox, registrations
+from wgmap_cluster.responder import answers, backlog, lookups, notifier, outbox
 from wgmap_cluster.responder.limits import MAX_REQUEST_BYTES
 from wgmap_cluster.responder.shares import Quota, TenantTime
 from wgmap_cluster.responder.subscriptions import Subscriptions
@@ -72,13 +72,18 @@ def audit_bytes() -> float:
 
 
 def subscription_bytes() -> float:
-    table = Subscriptions[int](Quota(1 << 20, 1 << 20))
+    """Return the memory of a full quota, if all peers are subscribers and subjects."""
+    table = Subscriptions(Quota(1 << 20, 1 << 20))
+    agents = {number: tables.enrolled(f"a{number}", tenant=ACME) for number in SAMPLE}
+    per_agent = notifier.TENANT_SUBSCRIPTIONS // quota.TENANT_PEERS
 
-    def add_and_renew(number: int) -> None:
-        for now in (float(number), number + 1.0):
-            table.add(number % 2, PeerNumber(number // 2), now, now + 60, ACME, (1 << 60) + number)
+    def add_agent(number: int) -> None:
+        subjects = [agents[SAMPLE[(number + n) % len(SAMPLE)]].number for n in range(per_agent)]
+        for subject in subjects:
+            table.add(subject, agents[number], (1 << 60) + subject, float(subject))
+        table.on_check(agents[number], dict.fromkeys(subjects, 0), 1.0, is_last_page=False)
 
-    return notifier.TENANT_SUBSCRIPTIONS * entry_bytes(add_and_renew)
+    return quota.TENANT_PEERS * entry_bytes(add_agent)
 
 
 def notification_bytes() -> float:
@@ -123,21 +128,16 @@ def message_bytes() -> float:
 
 
 def cache_bytes() -> float:
-    """Return the caches' shares, and for each peer the most that they fail to count."""
+    """Return the cache's share, and for each peer the most that it fails to count."""
     consumer = network().service.consumer
     peers = consumer.tables.peers
-    renewals = registrations.RenewalCache()
 
     def add(number: int) -> None:
         verdict = consumer.verdicts.about(peers[PeerNumber(number)], peers[PeerNumber(number)])
         assert verdict is not None
         consumer.answers.peer_records(PeerNumber(number), verdict)
-        renewals.put(
-            consumer.tables, peers[PeerNumber(number)], b"", registrations.RenewalResult(b"", 0)
-        )
 
-    counted = answers.TENANT_CACHED_BYTES + registrations.TENANT_CACHED_BYTES
-    return counted + quota.TENANT_PEERS * entry_bytes(add)
+    return answers.TENANT_CACHED_BYTES + quota.TENANT_PEERS * entry_bytes(add)
 
 
 def test_the_default_memory_quotas_add_up_to_a_tenth_of_the_smallest_server() -> None:

@@ -21,7 +21,7 @@ def server(*contacts: Contact) -> tuple[ClusterLog, Contacts, Responders]:
 
 
 async def test_contacts_are_merged_from_the_notifications_of_all_reachable_servers() -> None:
-    log, contacts, _ = server(Contact(PeerNumber(1), PeerNumber(2), 5.0, "acknowledged"))
+    log, contacts, _ = server(Contact(PeerNumber(1), PeerNumber(2), 5.0, "sent"))
     other = Responders(
         Contact(PeerNumber(1), PeerNumber(2), 2.0, "pending"),
         Contact(PeerNumber(3), PeerNumber(1), 9.0, "timed_out"),
@@ -37,7 +37,7 @@ async def test_contacts_are_merged_from_the_notifications_of_all_reachable_serve
         (notification["server"], notification["age_s"], notification["state"])
         for notification in view["contacts"][0]["notifications"]
     ]
-    assert both == [("ms2", 2.0, "pending"), ("ms1", 5.0, "acknowledged")]
+    assert both == [("ms2", 2.0, "pending"), ("ms1", 5.0, "sent")]
     assert len((await contacts.list_contacts(limit=1))["contacts"]) == 1
     between = await contacts.list_contacts("a3", "a1")
     assert [contact["peer"] for contact in between["contacts"]] == ["a3"]

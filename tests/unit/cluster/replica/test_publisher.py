@@ -421,7 +421,7 @@ async def test_a_contacts_query_returns_the_responders_reply_or_is_empty_on_fail
     monkeypatch.setattr(publisher, "QUERY_TIMEOUT_S", 0.2)
     asked = msgspec.msgpack.encode(ContactsQuery(0, NO_PEER, NO_PEER, 9))
     assert await bench.publisher.answer_query(asked) == b"", "it does not answer"
-    client.known = (Contact(PeerNumber(1), PeerNumber(2), 1.5, "acknowledged"),)
+    client.known = (Contact(PeerNumber(1), PeerNumber(2), 1.5, "sent"),)
     reply = msgspec.msgpack.decode(await bench.publisher.answer_query(asked), type=ContactsReply)
     assert reply.contacts == client.known
     for nonsense in (b"", b"\xc1", msgspec.msgpack.encode(ContactsQuery(0, NO_PEER, NO_PEER, -1))):

@@ -16,16 +16,18 @@ from msgspec.structs import replace
 
 from support.builders import tables
 from wgmap.identifiers import TenantId
-from wgmap.lisp.codec import acknowledgement
+from wgmap.lisp.codec import acknowledgement, decode
+from wgmap.lisp.messages import MapNotify
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.responder import runner
 from wgmap_cluster.responder.limits import Settings
+from wgmap_cluster.responder.receipts import SAMPLE_INTERVAL
 from wgmap_cluster.runtime import rate_limit
 from wgmap_cluster.state.rows import Locator, Row, Tenant
 
 TENANT = TenantId(7)
 HOSTS = range(1, 41)
-MAX_CALLS = 225  # A tenth above the count on Python 3.11; later versions make fewer.
+MAX_CALLS = 136  # a tenth above the count
 
 
 def ordinary_host(number: int) -> Iterator[Row]:
@@ -53,7 +55,12 @@ def recording_calls(calls: list[str]) -> Iterator[None]:
         sys.setprofile(None)
 
 
-def test_a_contact_takes_four_datagrams_and_a_bounded_number_of_calls(
+def wants_ack(datagram: bytes) -> bool:
+    message = decode(datagram)
+    return isinstance(message, MapNotify) and message.want_ack
+
+
+def test_a_contact_takes_three_datagrams_and_a_bounded_number_of_calls(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     settings = Settings(tables.SETTINGS.address, relay=PublicKey(tables.key("ms1")))
@@ -81,6 +88,6 @@ def test_a_contact_takes_four_datagrams_and_a_bounded_number_of_calls(
         sent.clear()
         receive([lookup(number, distance) for number in HOSTS])
         assert len(sent) == 2 * len(HOSTS), "a notification and a reply, each in one packet"
-        receive([(acknowledgement(data), source) for data, source in sent[::2]])
-    assert network.service.counters["notification.acknowledged"] == 2 * len(HOSTS)
+        receive([(acknowledgement(data), source) for data, source in sent if wants_ack(data)])
+    assert network.service.counters["notification.acknowledged"] == 2 * len(HOSTS) / SAMPLE_INTERVAL
     assert len(calls) / len(HOSTS) <= MAX_CALLS, Counter(calls).most_common(10)

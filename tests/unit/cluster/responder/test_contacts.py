@@ -5,8 +5,8 @@ from msgspec.structs import replace
 
 from support.builders.tables import Network, enrolled, mapped, replies, request, server, told
 from wgmap.identifiers import PeerNumber
+from wgmap.protocol.timing import ANSWER_TIMEOUT_S
 from wgmap_cluster.responder import subscriptions
-from wgmap_cluster.responder.outbox import LOOKUP_ATTEMPTS
 from wgmap_cluster.stream.messages import MAX_CONTACTS, Contact, ContactsQuery, ContactsReply
 
 THREE = (
@@ -34,23 +34,40 @@ def states(contacts: list[Contact]) -> dict[tuple[int, int], str]:
     return {(contact.agent, contact.subject): contact.state for contact in contacts}
 
 
-def test_the_initiator_counts_as_notified_and_the_destination_once_it_acknowledges() -> None:
+def test_a_contact_is_pending_while_its_receipt_is_awaited_and_sent_otherwise() -> None:
     network = Network(*THREE)
-    pushed = network.ask("a1", "10.66.2.1/32")
-    assert states(known(network)) == {(1, 2): "acknowledged", (2, 1): "pending"}
-    network.acknowledge(pushed)
-    network.now += 3
-    assert states(known(network)) == {(1, 2): "acknowledged", (2, 1): "acknowledged"}
+    sampled = network.ask("a1", "10.66.2.1/32")
+    network.ask("a1", "10.66.3.1/32")
+    all_sent = dict.fromkeys([(1, 2), (2, 1), (1, 3), (3, 1)], "sent")
+    assert states(known(network)) == all_sent | {(2, 1): "pending"}
+    network.acknowledge(sampled)
+    network.tick(3)
+    assert states(known(network)) == all_sent
     assert {contact.age_s for contact in known(network)} == {3}
+
+
+def test_an_unacknowledged_change_is_pending_and_then_timed_out() -> None:
+    network = Network(*THREE)
+    network.ask("a1", "10.66.2.1/32", nonce=1)
+    network.change(mapped("a2", "10.66.2.1/32", version=2))
+    assert states(known(network)) == {(1, 2): "pending"}
+    network.tick(60)
+    assert states(known(network)) == {(1, 2): "timed_out"}
+
+
+def test_a_subscription_that_only_a_check_has_made_is_no_contact() -> None:
+    network = Network(*THREE)
+    network.check("a1", "a2")
+    assert known(network) == known(network, 1) == known(network, 1, 2) == []
 
 
 def test_an_unacknowledged_contact_is_timed_out_until_the_destination_sends_a_lookup() -> None:
     network = Network(*THREE)
     network.ask("a1", "10.66.2.1/32")
-    network.tick(60.0 * LOOKUP_ATTEMPTS)
+    network.tick(ANSWER_TIMEOUT_S)
     assert states(known(network, 2, 1))[2, 1] == "timed_out"
     network.ask("a2", "10.66.1.1/32")
-    assert states(known(network, 2, 1))[2, 1] == "acknowledged"
+    assert states(known(network, 2, 1))[2, 1] == "sent"
 
 
 def test_contacts_can_be_filtered_by_one_peer_or_by_a_pair() -> None:

@@ -27,7 +27,6 @@ from support.builders.tables import (
 )
 from support.properties.policy import SERVICES, random_peer, random_policy
 from wgmap.identifiers import DEFAULT_TENANT, PeerId, PeerNumber, TenantId
-from wgmap.lisp.messages import NOTIFIES
 from wgmap.protocol import devices
 from wgmap.protocol.devices import (
     ChangeNotice,
@@ -551,11 +550,13 @@ def test_a_notice_is_repeated_until_its_gateway_has_missed_a_renewal() -> None:
 
 
 def ignore_notifications(network: Network, hosts: int) -> None:
-    """Add hosts that look each other up, and acknowledge none of the notifications about that."""
+    """Add hosts that look each other up, move, and acknowledge none of the moves."""
     names = [f"a{each}" for each in range(100, 100 + hosts)]
     network.change(*(row for name in names for row in host(name)))
     for asker, other in permutations(names, 2):
-        network.ask(asker, f"10.66.0.{number(other)}/32", nonce=NOTIFIES | number(asker))
+        network.ask(asker, f"10.66.0.{number(other)}/32", nonce=1)
+    moves = (mapped(name, f"10.66.0.{number(name)}/32", version=2) for name in names)
+    network.change(*moves)
     assert network.service.counters["notification.sent"] == hosts * (hosts - 1)
 
 

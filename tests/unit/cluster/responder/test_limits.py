@@ -25,18 +25,17 @@ from support.builders.tables import (
     unmapped,
 )
 from support.fakes.responder import map_register
-from wgmap.identifiers import PeerNumber, TenantId
+from wgmap.identifiers import TenantId
 from wgmap.limits.token_bucket import MAX_DEBT_S, Rate
 from wgmap.lisp import wire
 from wgmap.lisp.codec import TYPE_MAP_NOTIFY, TYPE_MAP_REPLY, acknowledgement, encode
 from wgmap.lisp.messages import Eid, Encapsulated, MapRequest, RequestRecord
 from wgmap.lisp.records import AfiList, write_node
 from wgmap.lisp.sync_token import SyncToken
+from wgmap.protocol.parts import packet_count
 from wgmap_cluster.responder import outbox
 from wgmap_cluster.responder.actions import Action, Send
 from wgmap_cluster.responder.limits import Settings
-from wgmap_cluster.responder.shares import Quota
-from wgmap_cluster.responder.subscriptions import Subscriptions
 from wgmap_cluster.responder.tables import AddressSpace
 from wgmap_cluster.state.rows import Locator, Revocation, Row
 
@@ -173,15 +172,16 @@ def test_large_answers_are_rate_limited_apart_from_the_requesters_other_lookups(
     assert is_answered(network, "a3", request(address(2)))
 
 
-@pytest.mark.slow
-def test_a_peer_is_charged_for_the_notifications_and_retransmissions_of_its_lookups() -> None:
-    offline = range(10, 1010)
-    network = Network(*router("a1"), *hosts(*offline))
-    notified = 0
-    for number in offline:
-        actions = network.ask("a1", address(number)) + network.tick(0.02)
-        notified += size(of_type(actions, TYPE_MAP_NOTIFY))
-    assert MEGABYTE < notified < 20 * 6 * MEGABYTE  # 20 s
+def test_a_peer_is_charged_for_each_packet_of_the_notifications_of_its_lookups() -> None:
+    others = range(10, 210)
+    settings = replace(SETTINGS, requests=Rate(per_s=1.0, burst=300))
+    network = Network(*router("a1"), *hosts(*others), settings=settings)
+    actions = [action for number in others for action in network.ask("a1", address(number))]
+    notified = of_type(actions, TYPE_MAP_NOTIFY)
+    packets = packet_count(len(notified[0].datagram))
+    assert packets > 1
+    assert len(notified) == pytest.approx(300 / packets, abs=1)
+    assert len(of_type(actions, TYPE_MAP_REPLY)) == len(others)
 
 
 def test_acknowledging_large_notifications_does_not_use_up_the_senders_budget() -> None:
@@ -370,18 +370,6 @@ def test_one_peer_cannot_fill_the_table_of_waiting_refreshes() -> None:
     assert counters["refresh.received"] == waiting + 2, "those that ended count no more"
 
 
-def test_one_agent_cannot_evict_the_subscriptions_of_others() -> None:
-    subscriptions = Subscriptions[int](Quota(10, 1), max_per_subject=10, max_per_agent=4)
-    subscriptions.add(100, PeerNumber(1), 0.0, 10.0)
-    for subject in range(200, 300):
-        subscriptions.add(subject, PeerNumber(2), 0.0, 10.0)
-    assert subscriptions.subscribers(100, 1.0) == [1]
-    subscriptions.add(200, PeerNumber(2), 1.0, 30.0)
-    subscriptions.sweep(20.0, 10)
-    subscriptions.add(300, PeerNumber(2), 20.0, 30.0)
-    assert subscriptions.subjects() == [200, 300]
-
-
 def test_an_agent_that_acknowledges_nothing_evicts_only_its_own_notifications(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -389,11 +377,26 @@ def test_an_agent_that_acknowledges_nothing_evicts_only_its_own_notifications(
     monkeypatch.setattr(outbox, "MAX_PENDING_PER_AGENT", 5)
     subjects = range(10, 110)
     network = Network(*hosts(1, 2, 3, *subjects))
-    network.ask("a2", address(3))
+    network.ask("a3", address(2), nonce=1)
+    network.change(mapped("a2", address(2), version=2))
     for number in subjects:
         network.ask("a1", address(number), nonce=1)
         network.change(mapped(f"a{number}", address(number), version=2))
     assert control("a3") in {send.destination[0] for send in sent(network.tick(0.1))}
+
+
+def test_a_full_table_of_notifications_evicts_the_outbox_of_the_longest_silent_agent(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(outbox, "MAX_PENDING", 5)
+    agents = range(10, 16)
+    network = Network(*hosts(1, *agents))
+    for number in agents:
+        network.ask(f"a{number}", address(1), nonce=1)
+    first = [send.destination for send in sent(network.change(mapped("a1", address(1), version=2)))]
+    repeated = {send.destination for send in sent(network.tick(outbox.FIRST_RETRY_S))}
+    assert (len(first), repeated) == (6, set(first[1:]))
+    assert network.service.counters["notification.queue_full"] == 1
 
 
 # -------------------------------------------------------------------------------- honest peers

@@ -3,6 +3,7 @@
 import ipaddress
 from dataclasses import replace
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec import structs
@@ -19,6 +20,7 @@ from support.builders.tables import (
 from wgmap.addresses import prefix_from_bytes
 from wgmap.identifiers import PeerId
 from wgmap.lisp.messages import Record
+from wgmap.lisp.records import STAMP_BYTES
 from wgmap_cluster.responder.actions import Send
 from wgmap_cluster.state.rows import Mapping
 
@@ -82,10 +84,16 @@ def test_hosts_are_answered_with_all_records_of_their_peer(
         covered = prefix_from_bytes(_bytes_of(str(reply.records[0].eid.prefix)))
         assert not any(covered.overlaps(ipaddress.ip_network(p)) for p in rows)
     else:
-        assert list(reply.records) == [replace(r, authoritative=fresh) for r in records]
+        first, *others = reply.records
+        assert len(first.stamp) == STAMP_BYTES
+        unstamped = [replace(first, stamp=b""), *others]
+        assert unstamped == [replace(r, authoritative=fresh) for r in records]
 
 
-def test_an_acknowledgement_that_differs_from_its_notification_counts_as_unknown() -> None:
+@pytest.mark.parametrize("is_change", [False, True], ids=["receipt", "change"])
+def test_an_acknowledgement_that_differs_from_its_notification_counts_as_unknown(
+    is_change: bool,
+) -> None:
     network = Network(
         enrolled("a1"),
         enrolled("a2"),
@@ -93,9 +101,12 @@ def test_an_acknowledgement_that_differs_from_its_notification_counts_as_unknown
         mapped("a1", "10.66.1.1/32"),
         mapped("a2", "10.66.2.1/32"),
     )
-    (push,) = [
-        s for s in sent(network.ask("a1", "10.66.2.1/32")) if s.destination[0] == control("a2")
-    ]
+    if is_change:
+        network.ask("a2", "10.66.1.1/32", nonce=1)
+        actions = network.change(mapped("a1", "10.66.1.1/32", version=2))
+    else:
+        actions = network.ask("a1", "10.66.2.1/32")
+    (push,) = [s for s in sent(actions) if s.destination[0] == control("a2")]
     ack = b"\x50" + push.datagram[1:]
     counters = network.service.counters
     network.send("a3", ack)  # no notification is pending for a3

@@ -29,17 +29,17 @@ from wgmap.addresses import prefix_from_bytes
 from wgmap.identifiers import PeerNumber, TenantId
 from wgmap.limits.token_bucket import Rate
 from wgmap.lisp.codec import decode, encode
-from wgmap.lisp.messages import BEGINS, NOTIFIES, Eid, MapNotify, MapNotifyAck, MapRequest
+from wgmap.lisp.messages import NOTIFIES, Eid, MapNotify, MapNotifyAck, MapRequest
 from wgmap.lisp.messages import Action as MapReplyAction
 from wgmap_cluster.policy.access import UNRESTRICTED
 from wgmap_cluster.responder import notifier, outbox
 from wgmap_cluster.responder.actions import Action
 from wgmap_cluster.responder.outbox import (
     CHANGE_ATTEMPTS,
-    LOOKUP_ATTEMPTS,
     MAX_IN_FLIGHT,
     MAX_REVOCATION_RECORDS,
 )
+from wgmap_cluster.responder.subscriptions import STOPPED_S
 from wgmap_cluster.state.peer_spec import GroupSpec, PeerSpec
 from wgmap_cluster.state.rows import Mapping, Peer, Row, Tenant, tombstone
 from wgmap_cluster.stream.messages import Barrier, ResponderNote
@@ -134,25 +134,33 @@ def test_the_role_of_a_group_reaches_the_subscribers_of_its_members(by_snapshot:
     assert not push.records[0].is_exit
 
 
-def test_a_notification_is_retransmitted_with_backoff_until_its_last_attempt() -> None:
+def test_a_lookups_notification_is_sent_once_for_each_copy_of_the_lookup() -> None:
     network = Network(*THREE)
-    (first,) = told(network.ask("a1", "10.66.2.1/32"), "a2")
+    for nonce in (NONCE, NONCE, NONCE + 1):
+        (push,) = told(network.ask("a1", "10.66.2.1/32", nonce=nonce), "a2")
+        assert push.nonce == nonce
+    assert told(network.tick(60), "a2") == []
+    assert told(network.ask("a2", "10.66.99.1/32"), "a2") == [], "nor is it parked"
+
+
+def test_a_change_is_retransmitted_with_backoff_until_its_last_attempt() -> None:
+    network = settled()
+    (first,) = told(network.change(version(2)), "a1")
     start = network.now
     times = []
-    late = replace(first, nonce=first.nonce ^ BEGINS)  # the requester may have its tunnel by then
-    for _ in range(3000):
-        again = told(network.tick(0.01), "a2")
-        assert all(notify == (first if network.now - start < 1 else late) for notify in again)
+    for _ in range(1000):
+        again = told(network.tick(0.01), "a1")
+        assert all(notify == first for notify in again)
         times += [network.now - start] * len(again)
-    assert times == pytest.approx([0.05, 0.15, 0.35, 0.75, 1.55, 3.15, 6.15], abs=0.08)
-    assert len(times) == LOOKUP_ATTEMPTS - 1
+    assert times == pytest.approx([0.05, 0.15, 0.35, 0.75, 1.55, 3.15, 6.15, 9.15], abs=0.02)
+    assert len(times) + len(told(network.tick(60), "a1")) == CHANGE_ATTEMPTS - 1
     assert network.service.counters["notification.timed_out"] == 1
-    assert len(told(network.tick(30), "a2")) == 0
 
 
 def test_only_the_agents_own_acknowledgement_with_the_nonce_ends_retransmission() -> None:
     network = Network(*THREE)
-    (push,) = told(network.ask("a1", "10.66.2.1/32"), "a2")
+    network.ask("a2", "10.66.3.1/32", nonce=1)
+    (push,) = told(network.change(version(2, "a3")), "a2")
     network.send("a3", encode(MapNotifyAck(push.nonce, push.records)))
     network.send("a2", encode(MapNotifyAck(push.nonce ^ 1, push.records)))
     assert network.service.counters["notification.unknown_ack"] == 2
@@ -162,12 +170,14 @@ def test_only_the_agents_own_acknowledgement_with_the_nonce_ends_retransmission(
     assert told(network.tick(60), "a2") == []
 
 
-def test_a_newer_notification_replaces_the_pending_one_for_the_same_pair() -> None:
-    network = Network(*THREE)
-    (first,) = told(network.ask("a1", "10.66.2.1/32"), "a2")
-    (second,) = told(network.ask("a1", "10.66.2.1/32", nonce=NONCE + 1), "a2")
-    assert (first.nonce, second.nonce) == (NONCE, NONCE + 1)
-    assert {notify.nonce | BEGINS for notify in told(network.tick(60), "a2")} == {second.nonce}
+def test_a_newer_change_replaces_the_pending_one_and_needs_its_own_acknowledgement() -> None:
+    network = settled()
+    (first,) = told(network.change(version(2)), "a1")
+    (second,) = told(network.change(version(3)), "a1")
+    acknowledge(network, "a1", first)  # it was in transit, and says nothing about the change
+    assert told(network.tick(0.06), "a1") == [second]
+    acknowledge(network, "a1", second)
+    assert told(network.tick(60), "a1") == []
 
 
 @pytest.mark.parametrize("eids", [("10.66.2.1/32",), ("10.66.2.1/32", "10.66.3.1/32")])
@@ -199,31 +209,16 @@ def test_two_requesters_with_the_same_nonce_are_both_notified_to_the_destination
     network = Network(*THREE)
     pushes = [told(network.ask(name, "10.66.2.1/32"), "a2")[0] for name in ("a1", "a3")]
     assert [push.nonce for push in pushes] == [NONCE, NONCE]
-    acknowledge(network, "a2", pushes[0])
-    assert told(network.tick(0.06), "a2") == [pushes[1]]
-    acknowledge(network, "a2", pushes[1])
-    assert told(network.tick(60), "a2") == []
-    assert network.service.counters["notification.acknowledged"] == 2
+    assert [push.records[0].peer_name for push in pushes] == ["a1", "a3"]
 
 
-def test_a_repeated_lookup_does_not_speed_up_the_retransmission_of_its_notification() -> None:
-    network = Network(*THREE)
-    for _ in range(3):
-        network.ask("a1", "10.66.2.1/32")
-        network.now += 0.001
-    assert len(told(network.tick(0.2), "a2")) == 2, "after 0.05 s and 0.1 s more"
-
-
-def test_a_change_that_replaces_a_pending_notification_keeps_the_lookups_nonce() -> None:
+def test_the_receipt_of_a_lookups_notification_does_not_acknowledge_a_later_change() -> None:
     network = Network(*THREE)
     (first,) = told(network.ask("a1", "10.66.2.1/32"), "a2")
     (moved,) = told(network.change(mapped("a1", "10.66.1.1/32", version=2)), "a2")
-    assert (moved.nonce, moved.records[0].version) == (NONCE, 2)
-    acknowledge(network, "a2", first)  # it was in transit, and says nothing about the change
+    assert (moved.nonce & NOTIFIES, moved.want_ack, moved.records[0].version) == (0, True, 2)
+    acknowledge(network, "a2", first)
     assert told(network.tick(0.06), "a2") == [moved]
-    acknowledge(network, "a2", moved)
-    (later,) = told(network.change(mapped("a1", "10.66.1.1/32", version=3)), "a2")
-    assert not later.nonce & NOTIFIES
 
 
 def test_a_revocation_never_has_the_nonce_of_a_lookup() -> None:
@@ -233,15 +228,13 @@ def test_a_revocation_never_has_the_nonce_of_a_lookup() -> None:
     assert not push.nonce & NOTIFIES
 
 
-def test_a_requester_renamed_between_repeated_lookups_has_one_notification() -> None:
-    network = Network(*THREE[:2], THREE[3], THREE[5])
-    (first,) = told(network.ask("a1", "10.66.2.1/32"), "a2")
+def test_a_repeated_lookup_notifies_the_destination_of_the_requesters_present_name() -> None:
+    network = Network(*THREE)
+    network.ask("a1", "10.66.2.1/32")
     for name in ("b1", "a1"):
         network.change(structs.replace(enrolled("a1"), name=name))
-        expected = replace(first, records=(replace(first.records[0], peer_name=name),))
-        assert told(network.ask("a1", "10.66.2.1/32"), "a2") == [expected]
-        acknowledge(network, "a2", expected)
-        assert told(network.tick(1), "a2") == []
+        (push,) = told(network.ask("a1", "10.66.2.1/32"), "a2")
+        assert push.records[0].peer_name == name
 
 
 def test_a_lookup_by_an_unregistered_peer_or_for_itself_causes_no_notification() -> None:
@@ -282,9 +275,9 @@ def test_a_change_is_sent_at_once_to_both_requester_and_destination_of_a_lookup(
     assert len(repeated) == CHANGE_ATTEMPTS - 1
 
 
-def test_an_agent_whose_subscription_has_expired_is_not_notified() -> None:
+def test_an_agent_that_has_stopped_is_not_notified() -> None:
     network = settled()
-    network.now += 3601
+    network.now += STOPPED_S
     assert notifies(network.change(mapped("a2", "10.66.2.1/32", version=2))) == []
 
 
@@ -473,11 +466,11 @@ def test_an_unreachable_agent_gets_the_current_state_when_it_sends_any_message()
     assert waiting(network) == 0
 
 
-def test_a_lookups_notification_gets_all_attempts_even_to_an_unreachable_agent() -> None:
+def test_a_lookups_notification_is_sent_even_to_an_unreachable_agent() -> None:
     network = settled()
     network.change(version(2))
     network.tick(100)
-    assert len(told(network.ask("a3", "10.66.1.1/32") + network.tick(10), "a1")) == LOOKUP_ATTEMPTS
+    assert len(told(network.ask("a3", "10.66.1.1/32"), "a1")) == 1
 
 
 @pytest.mark.parametrize("before", [42.0, 100.0])
@@ -626,18 +619,19 @@ def test_a_revocation_goes_to_a_large_fleet_at_a_fixed_rate(
     assert counts == pytest.approx([150, 250, 300], abs=3)
 
 
-def test_the_subscription_table_grows_with_the_fleet_and_an_eviction_is_reported(
+def test_the_subscription_table_grows_with_the_fleet_and_is_reported_when_full(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(notifier, "MIN_SUBSCRIPTIONS", 4)
     monkeypatch.setattr(notifier, "MAX_SUBSCRIPTIONS_PER_AGENT", 40)
+    monkeypatch.setattr(notifier, "SUBSCRIPTIONS_PER_PEER", 16)
     network = Network(*THREE)
     network.tick(1)
 
     def subscribe(name: str, count: int) -> None:
         for subject in range(100, 100 + count):
             network.service._notifier.subscribe(
-                PeerNumber(subject), enrolled(name), UNRESTRICTED, 60, network.now
+                PeerNumber(subject), enrolled(name), UNRESTRICTED, network.now
             )
 
     def report(after_s: float = 1.0) -> list[int]:
@@ -647,8 +641,8 @@ def test_the_subscription_table_grows_with_the_fleet_and_an_eviction_is_reported
     subscribe("a1", 45)
     assert report() == [40, 5, 0], "one agent alone causes no problem"
     subscribe("a2", 10)
-    assert report() == [3 * notifier.SUBSCRIPTIONS_PER_PEER, 5, 1]
-    assert report(notifier.EVICTION_MEMORY_S)[-1] == 0
+    assert report() == [3 * 16, 5 + 2, 1]
+    assert report(notifier.FULL_MEMORY_S)[-1] == 0
 
 
 def test_a_peer_that_changes_all_the_time_does_not_delay_its_revocation() -> None:
@@ -690,8 +684,8 @@ def test_a_subscription_does_not_reach_into_another_tenant(moved: str) -> None:
 
 
 def test_a_notification_about_a_deleted_peer_is_not_repeated() -> None:
-    network = Network(*THREE)
-    assert notifies(network.ask("a2", "10.66.3.1/32"))
+    network = settled()
+    assert notifies(network.change(version(2)))
     network.change(unmapped("10.66.2.1/32"), tombstone(enrolled("a2")))
     assert not sent(network.tick(5))
 
@@ -707,8 +701,8 @@ def test_all_agents_of_a_large_network_may_know_one_peer() -> None:
     agent = enrolled("a1")
     for number in range(100, 140_100):
         asking = structs.replace(agent, number=number)
-        network.service._notifier.subscribe(PeerNumber(2), asking, UNRESTRICTED, 60, network.now)
-    assert network.service._notifier.gauges(network.now)["subscriptions.evicted"] == 0
+        network.service._notifier.subscribe(PeerNumber(2), asking, UNRESTRICTED, network.now)
+    assert network.service._notifier.gauges(network.now)["subscriptions"] == 140_000
 
 
 def test_many_revocations_with_many_offline_agents_delay_no_contact() -> None:
@@ -752,8 +746,8 @@ def test_offline_agents_do_not_delay_a_revocation_for_the_others(
 
 
 def test_notifications_to_a_revoked_agent_stop() -> None:
-    network = Network(*THREE)
-    network.ask("a1", "10.66.2.1/32")
+    network = settled()
+    assert told(network.change(version(2, "a1")), "a2")
     revoked(network, "a2")
     assert told(network.tick(60), "a2") == []
 

@@ -1,10 +1,11 @@
-"""The latency metric of peer notifications: which are timed, and from which moment."""
+"""Receipts of peer notifications: which ask for one, and from which moment they are timed."""
 
 from dataclasses import replace
 
 import pytest
 
 from support.builders.tables import (
+    NONCE,
     SETTINGS,
     Network,
     enrolled,
@@ -18,7 +19,8 @@ from wgmap.daemon.metrics.histogram import total
 from wgmap.limits.token_bucket import Rate
 from wgmap.lisp.codec import acknowledgement, encode
 from wgmap.lisp.messages import MapNotify, MapNotifyAck
-from wgmap_cluster.responder import outbox
+from wgmap_cluster.responder import receipts
+from wgmap_cluster.responder.receipts import REPEAT_S, SAMPLE_INTERVAL
 from wgmap_cluster.stream.messages import ResponderNote
 
 THREE = (
@@ -73,13 +75,27 @@ def test_an_acknowledgement_in_the_format_of_real_agents_is_timed_too() -> None:
     assert measured(network) == (1, 0.021)
 
 
-def test_every_lookup_is_timed() -> None:
+def test_one_in_sixteen_notifications_asks_for_a_receipt_and_is_timed() -> None:
     network = Network(*THREE)
-    for asking, asked in (("a1", "10.66.2.1/32"), ("a1", "10.66.2.1/32"), ("a2", "10.66.1.1/32")):
-        actions = network.ask(asking, asked)
+    asking = []
+    for count in range(2 * SAMPLE_INTERVAL + 1):
+        actions = network.ask("a1", "10.66.2.1/32")
+        asking += [count for _, push in notifies(actions) if push.want_ack]
         network.now += 0.01
         network.acknowledge(actions)
+        network.tick(REPEAT_S)
+    assert asking == [0, 16, 32]
     assert measured(network) == (3, 0.03)
+    assert "peer_notification.timed_out" not in noted(network)
+
+
+def test_the_notification_of_a_repeated_lookup_asks_for_a_receipt() -> None:
+    network = Network(*THREE)
+    network.acknowledge(network.ask("a1", "10.66.3.1/32"))  # the sample
+    ((_, first),) = notifies(network.ask("a1", "10.66.2.1/32"))
+    network.now += 0.1
+    ((_, second),) = notifies(network.ask("a1", "10.66.2.1/32"))
+    assert (first.want_ack, second.want_ack) == (False, True)
 
 
 def test_a_refresh_is_timed_from_its_answer() -> None:
@@ -89,15 +105,6 @@ def test_a_refresh_is_timed_from_its_answer() -> None:
     network.now += 0.01
     network.acknowledge(actions)
     assert measured(network) == (1, 0.01)
-
-
-def test_a_retransmitted_notification_is_timed_from_the_lookup() -> None:
-    network = Network(*THREE)
-    ((_, push),) = notifies(network.ask("a1", "10.66.2.1/32"))
-    start = network.now
-    assert len(notifies(network.tick(1.0))) > 1
-    acknowledge(network, push)
-    assert measured(network) == (1, round(network.now - 1.0 - start, 6))
 
 
 def test_a_repeated_lookup_is_timed_from_the_first_lookup() -> None:
@@ -111,14 +118,12 @@ def test_a_repeated_lookup_is_timed_from_the_first_lookup() -> None:
     assert measured(network) == (1, 0.4)
 
 
-def test_a_change_that_replaces_a_peer_notification_is_timed_in_its_place() -> None:
+def test_the_acknowledgement_of_a_change_is_not_timed() -> None:
     network = Network(*THREE)
     network.ask("a1", "10.66.2.1/32")
-    network.now += 0.3
-    moved = network.change(mapped("a1", "10.66.1.1/32", version=2, rloc="192.0.2.99"))
-    network.now += 0.1
-    network.acknowledge(moved)
-    assert measured(network) == (1, 0.4)
+    network.acknowledge(network.change(mapped("a1", "10.66.1.1/32", version=2)))
+    assert noted(network)["notification.acknowledged"] == 1
+    assert measured(network) == (0, 0.0)
 
 
 def test_an_unacknowledged_notification_counts_as_a_timeout_without_a_latency_sample() -> None:
@@ -173,17 +178,14 @@ def test_a_rate_limited_notification_gives_no_latency_sample_and_no_timeout() ->
     assert measured(network)[0] == 1
 
 
-def test_the_outbox_of_the_longest_silent_agent_is_evicted_and_not_timed(
+def test_a_full_table_of_receipts_stops_no_notification_and_is_emptied_by_timeouts(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(outbox, "MAX_PENDING", 5)
-    names = [f"a{number}" for number in range(4, 10)]
-    rows = [(enrolled(name), mapped(name, f"10.66.{name[1:]}.1/32")) for name in names]
-    network = Network(*THREE, *(row for pair in rows for row in pair))
-    pushed = {name: notifies(network.ask("a1", f"10.66.{name[1:]}.1/32")) for name in names}
-    assert [len(each) for each in pushed.values()] == [1] * 6, "each is notified at once"
-    network.now += 0.02
-    for name, ((_, push),) in pushed.items():
-        acknowledge(network, push, name)
-    assert measured(network) == (5, 0.1)
-    assert noted(network)["notification.queue_full"] == 1
+    monkeypatch.setattr(receipts, "MAX_AWAITED", 5)
+    network = Network(*THREE)
+    for _ in range(2):
+        lookups = [network.ask("a1", "10.66.2.1/32", nonce=NONCE + count) for count in range(7)]
+        wanted = [push.want_ack for actions in lookups for _, push in notifies(actions)]
+        assert (len(wanted), sum(wanted)) == (7, 5)
+        network.tick(GIVEN_UP_S)
+    assert noted(network)["peer_notification.timed_out"] == 10

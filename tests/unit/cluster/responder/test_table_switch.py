@@ -1,7 +1,7 @@
 """Replaced tables are compared and released in small steps, and their memory is freed."""
 
 import gc
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from weakref import WeakValueDictionary
 
 import pytest
@@ -51,9 +51,14 @@ def host(number: int) -> str:
     return f"10.66.{number >> 8}.{number & 255}/32"
 
 
-def network(version: int) -> tuple[Row, ...]:
+def network(version: int, wrap: Callable[[Peer], Peer] = watched) -> tuple[Row, ...]:
     hosts = [mapped(name(n), host(n), version=version, rloc="192.0.2.9") for n in range(1, COUNT)]
-    return (*(watched(enrolled(name(number))) for number in range(1, COUNT + 1)), *hosts)
+    return (*(wrap(enrolled(name(number))) for number in range(1, COUNT + 1)), *hosts)
+
+
+def unwatched(version: int) -> tuple[Row, ...]:
+    """Return rows that can be looked up: msgpack, and so a stamp, takes no subclass of ``str``."""
+    return network(version, wrap=lambda peer: peer)
 
 
 def test_a_snapshot_replaces_the_former_tables_which_are_freed() -> None:
@@ -79,10 +84,10 @@ def test_an_aborted_or_restarted_snapshot_is_freed() -> None:
 
 
 def test_subscribers_are_notified_of_the_differences_in_a_snapshot_chunk_by_chunk() -> None:
-    there = Network(*network(1))
+    there = Network(*unwatched(1))
     for number in range(1, COUNT):
         there.ask(name(COUNT), host(number))
-    first = there.copy(8, CLUSTER, *network(8))
+    first = there.copy(8, CLUSTER, *unwatched(8))
     assert len(notifies(first)) <= CHUNK_SIZE
     told: set[str] = set()
     pushed = first
@@ -99,10 +104,10 @@ def test_subscribers_are_notified_of_the_differences_in_a_snapshot_chunk_by_chun
 
 
 def test_a_revocation_that_came_with_new_tables_is_notified_once() -> None:
-    there = Network(*network(1))
+    there = Network(*unwatched(1))
     for number in range(1, COUNT):
         there.ask(name(COUNT), host(number))
-    pushed = there.copy(8, CLUSTER, *network(1), revocation(1, "a9000", "10.67.0.0/32"))
+    pushed = there.copy(8, CLUSTER, *unwatched(1), revocation(1, "a9000", "10.67.0.0/32"))
     told: list[str] = []
     while pushed:
         told += [to for to, notify in notifies(pushed) if notify.xtr]

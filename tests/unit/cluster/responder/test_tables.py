@@ -25,8 +25,6 @@ from wgmap.addresses import prefix_from_bytes
 from wgmap.identifiers import DEFAULT_TENANT, PackedPrefix, PeerNumber, TenantId
 from wgmap_cluster.responder.actions import Action
 from wgmap_cluster.responder.lookups import MAX_REFRESHES
-from wgmap_cluster.responder.shares import Quota
-from wgmap_cluster.responder.subscriptions import Subscriptions
 from wgmap_cluster.responder.tables import Tables
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.prefixes import host
@@ -311,27 +309,10 @@ def test_a_requester_that_is_revoked_while_it_waits_gets_nothing() -> None:
 # ----------------------------------------------------------------------------- bounds
 
 
-def test_a_full_subscription_table_evicts_the_oldest_and_counts_the_eviction() -> None:
-    subscriptions = Subscriptions[int](Quota(5, 1), max_per_subject=3)
-    first = 8
-    other = 9
-    for agent in range(1, 5):
-        subscriptions.add(first, PeerNumber(agent), 0.0, 10.0)
-    assert subscriptions.subscribers(first, 1.0) == [2, 3, 4]
-    for agent in range(1, 4):
-        subscriptions.add(other, PeerNumber(agent), 1.0, 20.0)
-    assert (len(subscriptions), subscriptions.evicted) == (5, 2)
-    assert subscriptions.subscribers(first, 1.0) == [3, 4]
-    subscriptions.add(first, PeerNumber(3), 2.0, 30.0)  # renewed: it is the youngest now
-    subscriptions.sweep(15.0, 10)
-    assert subscriptions.subscribers(first, 15.0) == [3]
-    assert subscriptions.subscribers(other, 25.0) == []
-    assert subscriptions.subjects() == [first]
-
-
 def test_the_replica_gets_counters_and_sizes_every_second() -> None:
     network = Network(*TWO)
     network.ask("a1", "10.66.2.1/32")
+    network.change(mapped("a2", "10.66.2.1/32", version=2))
     notes = [
         notification
         for notification in told(network.tick(3.0))

@@ -97,6 +97,16 @@ def test_two_tracers_of_one_destination_with_the_same_nonce_each_get_a_report() 
         assert (to, nonce) == (control(name), NONCE)
 
 
+def test_a_trace_is_reported_at_once_if_the_table_of_receipts_is_full(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("wgmap_cluster.responder.receipts.MAX_AWAITED", 0)
+    network = Network(*ROWS)
+    actions = network.send("a1", request())
+    assert not push(actions, "a2").want_ack
+    assert reports(actions) == [(control("a1"), NONCE, Report(network.index, 0.0, None))]
+
+
 def test_other_lookups_and_plain_clients_get_no_report() -> None:
     network = Network(*ROWS)
     for name, datagram in (("a1", request(since=0)), ("a3", request())):
