@@ -12,14 +12,12 @@ from support.netns import paused
 from support.waiting import wait_until
 from wgmap.clock import now
 from wgmap.daemon.metrics.histogram import total
+from wgmap_agent.host.control_client import request
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
 from wgmap_chaos.lab.observation import admin_get
 from wgmap_cluster.responder.service import NOTE_EVERY_S
-from wgmap_cluster.responder.subscriptions import EXPIRY_SLACK_S, TIMESTAMP_PRECISION_S
 
 pytestmark = pytest.mark.netns
-# Subscriptions share their timestamps to save memory, so an age may be too high by this much.
-AGE_ERROR_S = EXPIRY_SLACK_S + TIMESTAMP_PRECISION_S
 
 
 def traced(lab: Lab, source: AgentEntry, target: AgentEntry, server: ServerEntry) -> Any:
@@ -31,7 +29,7 @@ def steps(trace: Any) -> dict[str, bool | None]:
     return {step["step"]: step["ok"] for step in trace["steps"]}
 
 
-def is_acknowledged(trace: Any) -> bool | None:
+def has_arrived(trace: Any) -> bool | None:
     return (steps(trace)["lookup"], steps(trace)["notification"]) == (True, True) or None
 
 
@@ -41,9 +39,7 @@ def complete_trace(lab: Lab, source: AgentEntry, target: AgentEntry, server: Ser
     def attempt() -> Any:
         trace = traced(lab, source, target, server)
         return (
-            trace
-            if is_acknowledged(trace) and not trace["contacts"]["unreachable_servers"]
-            else None
+            trace if has_arrived(trace) and not trace["contacts"]["unreachable_servers"] else None
         )
 
     return wait_until(attempt, "both have heard, and all servers report")
@@ -70,7 +66,7 @@ def test_every_server_reports_the_notifications_that_all_servers_sent(
             assert set(told) == {source.name, target.name}
             assert {notification["server"] for notification in told[source.name]} <= set(names)
             youngest_s = min(notification["age_s"] for notification in told[target.name])
-            assert youngest_s <= now() - began + AGE_ERROR_S, "it belongs to this contact"
+            assert youngest_s <= now() - began, "it belongs to this contact"
 
 
 def timed(lab: Lab) -> tuple[int, float]:
@@ -108,8 +104,8 @@ def test_servers_measure_the_time_until_a_notification_is_acknowledged(
     source, target = lab.file.agents[1:3]
     with lab.underlay(delay_ms=delay_ms):
         count, seconds = settled(lab)
-        lab.forget(source, target)
-        assert lab.ping(source, target) is not None
+        # Only a sample of contacts asks for an acknowledgement, but every trace does.
+        request(source.socket, {"op": "trace", "eid": str(target.eids[0])})
         count_after, seconds_after = wait_until(lambda: more(lab, count), "it is timed")
     mean_s = (seconds_after - seconds) / (count_after - count)
     assert mean_s > 2 * delay_ms / 1000
@@ -117,7 +113,7 @@ def test_servers_measure_the_time_until_a_notification_is_acknowledged(
 
 @pytest.mark.slow
 def test_the_notification_to_a_paused_agent_is_reported_as_unacknowledged(lab: Lab) -> None:
-    """The notification is repeated until the agent resumes and acknowledges it."""
+    """The initiator repeats its lookup, whose notification then asks for an acknowledgement."""
     server = lab.file.servers[0]
     source = lab.file.agents[2]
     target = lab.file.agents[3]
@@ -127,19 +123,19 @@ def test_the_notification_to_a_paused_agent_is_reported_as_unacknowledged(lab: L
 
     def is_unacknowledged() -> bool:
         notifications = told_to(traced(lab, source, target, server), target)
-        return any(notification["state"] != "acknowledged" for notification in notifications)
+        return any(notification["state"] != "sent" for notification in notifications)
 
     with paused(pid):
         lab.ping(source, target, wait_s=0.2)
         wait_until(is_unacknowledged, "the target is notified")
         wait_until(lambda: steps(traced(lab, source, target, server))["lookup"])
         trace = traced(lab, source, target, server)
-        # Servers remember the acknowledgements of earlier tests too.
+        # Servers remember the notifications of earlier tests too.
         states = {notification["state"] for notification in told_to(trace, target)}
-        assert (steps(trace)["notification"] is True) == ("acknowledged" in states)
-    wait_until(
-        lambda: is_acknowledged(traced(lab, source, target, server)), "the target acknowledges"
-    )
+        assert (steps(trace)["notification"] is True) == ("sent" in states)
+    lab.forget(source, target)
+    assert lab.ping(source, target) is not None
+    wait_until(lambda: has_arrived(traced(lab, source, target, server)), "the next one arrives")
 
 
 def told_to(trace: Any, agent: AgentEntry) -> list[Any]:

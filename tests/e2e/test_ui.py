@@ -47,8 +47,9 @@ def test_the_ui_shows_a_dead_server_a_revocation_and_a_new_contact(own_lab: Lab)
         window.says(f"{contacts} footer", "nothing yet")
         window.go("contacts")
         assert own_lab.ping(source, own_lab.file.agents[1]) is not None
-        window.wait_for('.map [data-pair="a1 a2"].new.acknowledged')
+        window.wait_for('.map [data-pair="a1 a2"].new.sent')
         # Each server charts only its own notifications, and a1 may ask any of them.
+        # A responder always times its first one.
         notifier = wait_until(lambda: _notifier(own_lab), "a server has timed the notification")
         with proxied(notifier.admin_socket) as other:
             window.open(other.address)

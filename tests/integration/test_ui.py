@@ -426,7 +426,7 @@ def test_a_tag_change_previews_the_peer_pairs_that_lose_access(
     with opened(window, tmp_path, 5) as server:
         server.do("tag cpe-berlin-01 cpe")
         server.do("tag router-office office")
-        server.do("tell cpe-berlin-01 router-office acknowledged")
+        server.do("tell cpe-berlin-01 router-office sent")
         apply_policy(tmp_path, POLICY)
         client.change("POST", "/v1/groups", {"name": "lan", "prefixes": ["10.66.200.0/24"]})
         open_berlin(window)
@@ -593,7 +593,7 @@ def test_a_row_keeps_the_focus_while_the_list_changes(window: Browser, tmp_path:
         window.go("contacts")
         pair = window.attribute("tr[data-key]", "data-key")
         window.run("document.querySelector('tr[data-key]').focus()")
-        server.do("tell one-more another-one acknowledged")
+        server.do("tell one-more another-one sent")
         window.wait_for(row("one-more another-one"))
         window.wait_for_focus(f'tr[data-key="{pair}"]')
         window.keys("k")
@@ -673,7 +673,7 @@ def test_the_contacts_map_updates_live_and_filters_by_peer(window: Browser, tmp_
         window.says("#sources", "Incomplete: ms2, ms3 did not respond.")
         pair = '.map [data-pair="cpe-000044 cpe-berlin-01"]'
         assert not window.count(pair)
-        server.do("tell cpe-berlin-01 cpe-000044 acknowledged")
+        server.do("tell cpe-berlin-01 cpe-000044 sent")
         server.do("tell cpe-000044 cpe-berlin-01 pending")
         window.wait_for(f"{pair}.new.pending")
         window.says(row("cpe-000044 cpe-berlin-01"), "not acknowledged yet")
@@ -714,7 +714,7 @@ def test_a_policy_is_validated_diffed_and_applied_and_its_verdicts_are_explained
     with opened(window, tmp_path, 5, refusals=(400, 412)) as server:
         server.do("tag cpe-berlin-01 cpe")
         server.do("tag router-office office")
-        server.do("tell cpe-berlin-01 router-office acknowledged")
+        server.do("tell cpe-berlin-01 router-office sent")
         window.go("rules")
         window.says("#policy", "every peer reaches every other")
         window.click("#edit-policy")

@@ -100,13 +100,12 @@ def test_an_agent_notices_a_restarted_responder_and_gets_its_notifications(
         lambda: asked("server_restarted") >= before + 3,
         "the agent noticed three new responders",
     )
-    # The agent subscribes again by its own lookup, or by a lookup of the peer.
+    # The agent subscribes again by its checks.
     wait_until(
         lambda: not counters(lab, holder)["now.peers_subscriptions_0"],
         "every peer has a subscription",
     )
     with silenced(lab, "a4"), Voice(moved) as voice:
-        # The agent spreads its new lookups over 5 s.
         for number in range(2, 14):
             datagram = voice.register_bytes(base + number, locator(moved, number))
             assert voice.register(lab.file.servers[number % 3], datagram) is not None
