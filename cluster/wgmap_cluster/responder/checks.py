@@ -7,9 +7,10 @@ that peer, only if it could have the peer's records now.
 from collections import Counter
 from contextlib import nullcontext
 
-from wgmap.identifiers import PeerNumber
+from wgmap.identifiers import PeerId, PeerNumber
 from wgmap.protocol import checks
 from wgmap.protocol.checks import NO_STAMP, Check, CheckAnswer
+from wgmap_cluster.policy.access import UNRESTRICTED
 from wgmap_cluster.responder.actions import Action, RejectedError, Send
 from wgmap_cluster.responder.limits import Budget, check_cost
 from wgmap_cluster.responder.notifier import Notifier
@@ -17,6 +18,8 @@ from wgmap_cluster.responder.registrations import Registrations
 from wgmap_cluster.responder.stream_consumer import SERVER_SET, StreamConsumer
 from wgmap_cluster.state.rows import Peer
 from wgmap_cluster.stream.messages import Source
+
+_UNRESTRICTED = UNRESTRICTED.fingerprint
 
 
 class Checks:
@@ -45,7 +48,7 @@ class Checks:
             return [Send(source, checks.encode(CheckAnswer(check.nonce)))]
         has_policy = agent.tenant in consumer.tables.policies
         with self._budget.policy_time(agent, now) if has_policy else nullcontext():
-            stamps, listed = self._find_stamps(agent, check, has_policy=has_policy)
+            stamps, listed = self._find_stamps(agent, check)
         is_renewed = bool(check.registration) and self._registrations.renew(
             agent, check.registration
         )
@@ -77,29 +80,36 @@ class Checks:
         return check
 
     def _find_stamps(
-        self, agent: Peer, check: Check, *, has_policy: bool
+        self, agent: Peer, check: Check
     ) -> tuple[tuple[bytes, ...], dict[PeerNumber, int]]:
         """Return the stamps of a check's peers, and its subjects with their verdicts' fingerprints.
 
         Raises RejectedError if a tenant's time slice ends. The check's repeat finds more cached.
         """
-        answers = self._consumer.answers
-        about = self._consumer.verdicts.about
+        known = self._consumer.answers.known_stamps(agent.tenant)
         stamps = []
         listed = {SERVER_SET: 0}
-        is_costly = False  # Then the time slice is checked before each further peer.
-        for subject in map(self._consumer.tables.served_ids.get, check.peers):
-            if is_costly:
-                self._budget.check_time_slice()
-            is_costly = has_policy  # Even a denial may take long to compute.
-            stamp = NO_STAMP
-            if subject is not None and subject is not agent and (verdict := about(subject, agent)):
-                fingerprint = hash(verdict)
-                records = answers.cached_records(subject.number, fingerprint)
-                if records is None:
-                    is_costly = True
-                    records = answers.peer_records(subject.number, verdict)
-                if stamp := records.stamp:
-                    listed[subject.number] = fingerprint
+        for peer_id in check.peers:
+            if found := known.get(peer_id):
+                subject, stamp = found
+                listed[subject] = _UNRESTRICTED
+            else:
+                stamp = self._compute_stamp(agent, peer_id, listed)
             stamps.append(stamp)
+        listed.pop(agent.number, None)
         return tuple(stamps), listed
+
+    def _compute_stamp(self, agent: Peer, peer_id: PeerId, listed: dict[PeerNumber, int]) -> bytes:
+        """Return a peer's stamp for an agent. If there is one, add the peer to ``listed``."""
+        consumer = self._consumer
+        subject = consumer.tables.served_ids.get(peer_id)
+        if subject is None:
+            return NO_STAMP
+        self._budget.check_time_slice()  # Even a denial may take long to compute.
+        verdict = consumer.verdicts.about(subject, agent)
+        if verdict is None:
+            return NO_STAMP
+        stamp = consumer.answers.peer_records(subject.number, verdict).stamp
+        if stamp:
+            listed[subject.number] = verdict.fingerprint
+        return stamp

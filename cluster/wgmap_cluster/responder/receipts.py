@@ -24,7 +24,7 @@ from wgmap_cluster.responder.shares import Quota
 from wgmap_cluster.state.rows import Peer
 from wgmap_cluster.stream.messages import Source
 
-SAMPLE_INTERVAL = 16  # One of so many notifications gets a receipt.
+SAMPLE_INTERVAL = 64  # One of so many notifications gets a receipt.
 REPEAT_S = 2.0  # A notification counts as repeated if its pair had another within this time.
 TRACE_TIMEOUT_S = 1.0  # Then a trace is reported as unacknowledged.
 MAX_AWAITED = 4096

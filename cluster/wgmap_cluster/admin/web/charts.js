@@ -18,7 +18,7 @@ const CHARTS = [
   { title: "Lookups per second", unit: number, names: ["lookups_per_s"] },
   {
     title: "Notifications per second: acknowledged, timed out",
-    means: "Notifications to the destinations of lookups that ask for an acknowledgement: the repeated ones, and one in 16 of the others",
+    means: "Notifications to the destinations of lookups that ask for an acknowledgement: the repeated ones, and one in 64 of the others",
     unit: number,
     names: ["peer_notifications_per_s", "peer_notifications_timed_out_per_s"],
   },
