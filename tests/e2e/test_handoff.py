@@ -328,6 +328,29 @@ def test_a_tenant_keeps_its_slot_while_its_interface_is_made_anew(isp: Isp) -> N
     assert "NOARP" in machine.namespace.ip("link", "show", INTERFACES["acme"])
 
 
+def test_a_new_supervisor_adds_missing_fallback_routes_and_keeps_the_link(isp: Isp) -> None:
+    machine = isp.active
+    acme = machine.namespace_of("acme")
+
+    def read_fallbacks() -> list[str]:
+        query = "route", "show", "table", "all", "type", "unreachable"
+        return sorted(line for ip in ("-4", "-6") for line in acme.ip(ip, *query).splitlines())
+
+    wanted = read_fallbacks()
+    assert any(HOSTED in line for line in wanted)
+    thread = machine.thread("acme")
+    acme.ip("link", "set", INTERFACE, "alias", "original")
+    machine.stop()
+    acme.ip("route", "delete", "unreachable", HOSTED)
+    for version in ("-4", "-6"):
+        acme.ip(version, "route", "flush", "table", "100", "type", "unreachable")
+    machine.start()
+    wait_until(lambda: read_fallbacks() == wanted, machine.describe)
+    assert "alias original" in acme.ip("link", "show", INTERFACE)
+    assert machine.thread("acme") == thread
+    isp.wait_until_connected("acme")
+
+
 def test_a_wrong_entry_and_a_missing_interface_harm_only_their_tenants(isp: Isp) -> None:
     machine = isp.gateway.standby()
     uplink = machine.host.port.host

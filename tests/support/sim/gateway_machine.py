@@ -182,11 +182,12 @@ class GatewayMachine:
             self.addressed.discard(job.slot)
             self.attached.discard(job.slot)
             self.fewest_serving = min(self.fewest_serving, len(self.serving))
-        elif job.step is Step.ATTACH:
+        elif job.step in {Step.SET_FALLBACKS, Step.ATTACH}:
             assert job.slot in self.links
             assert job.plan is not None
             assert job.plan.version.handoff == self.slots[job.slot].version.handoff
-            self.attached.add(job.slot)
+            if job.step is Step.ATTACH:
+                self.attached.add(job.slot)
         elif job.step is Step.SET_ROLE:
             assert job.slot in self.links
             assert self.slots[job.slot].version.handoff

@@ -9,10 +9,11 @@ follows the changes and not the number of tenants. The comparison yields the slo
                        |     ^
                        +START+
 
-A connected slot with a hand-off is also *tended*: after a failover or an event of the operator's
-interface, and then periodically. It gets ATTACH if it lacks the link, and then SET_ROLE, whose
-failure shows that the link is lost. PROBE asks the router meanwhile. Whatever fails there is the
-tenant's problem, but the slot stays: its devices and hosts need no link to reach each other.
+A connected slot with a hand-off first gets SET_FALLBACKS, whether this supervisor has made it or
+taken it over. It is also *tended*: after a failover or an event of the operator's interface, and
+then periodically. It gets ATTACH if it lacks the link, and then SET_ROLE, whose failure shows that
+the link is lost. PROBE asks the router meanwhile. Whatever fails there is the tenant's problem, but
+the slot stays: its devices and hosts need no link to reach each other.
 
 Each kind of step has a queue and a limit of its own. So 5,000 starts delay no suspension.
 
@@ -95,6 +96,7 @@ class Step(Enum):
     DISCONNECT = auto()  # Delete its link, because its tenant must not use it any more.
     EVICT = auto()  # The same, because the slot is outdated or damaged.
     SET_ROLE = auto()  # Add and announce the addresses of its hand-off, or delete them.
+    SET_FALLBACKS = auto()  # Write the routes that apply while its hand-off has no link.
     ATTACH = auto()  # Make the link of its hand-off, with the routes.
     REMOVE = auto()  # Stop its programs, and delete its namespace and files.
     CREATE = auto()  # Make its namespace and link.
@@ -134,6 +136,7 @@ class TenantStatus(NamedTuple):
 class _Link:
     """What is known about the hand-off of a connected slot."""
 
+    has_fallbacks: bool = False  # written by this supervisor; a former one may have wanted others
     is_attached: bool = False
     role: bool | None = None  # ``is_active`` when it was last tended; None if that is due again
     tended_at: float = -inf
@@ -203,12 +206,18 @@ class _Slot:
         """The settings of its link; None until it has been planned."""
         return self.plan.handoff if self.link and self.plan else None
 
-    @property
-    def link_step(self) -> Step | None:
-        """The step with which its link is tended; None if that must wait for its plan."""
-        if self.link and self.link.is_attached:
+    def link_step(self, has_address: bool | None) -> Step | None:
+        """Return the step that its hand-off needs; None if it needs none, or waits for its plan."""
+        if self.link is None:
+            return None
+        is_due = has_address not in {None, self.link.role}
+        if is_due and self.link.is_attached:
             return Step.SET_ROLE
-        return Step.ATTACH if self.handoff else None
+        if self.handoff is None:
+            return None
+        if not self.link.has_fallbacks:
+            return Step.SET_FALLBACKS
+        return Step.ATTACH if is_due else None
 
     @property
     def wanted_rules(self) -> tuple[str, bool] | None:
@@ -240,6 +249,7 @@ class Core:
             Step.DISCONNECT: JobQueue(4),
             Step.EVICT: JobQueue(4),
             Step.SET_ROLE: JobQueue(8),  # It mostly waits for the kernel.
+            Step.SET_FALLBACKS: JobQueue(4),
             Step.ATTACH: JobQueue(4 + cores),  # It runs programs, which must delay no failover.
             Step.REMOVE: JobQueue(SLOTS),  # Each waits for its worker, and then all go together.
             Step.CREATE: JobQueue(1 + cores, limit_per_group=cores),
@@ -435,6 +445,9 @@ class Core:
             slot.problem = STARTING
             slot.notes = ()
             slot.link = None
+        elif job.step is Step.SET_FALLBACKS:
+            assert slot.link is not None
+            slot.link.has_fallbacks = True
         elif job.step in _TENDING:
             self._on_tended(now, slot, job, failure="")
         elif job.step is Step.REMOVE:
@@ -578,9 +591,8 @@ class Core:
             return Step.DISCONNECT
         if slot.needs_rebuild:
             return Step.EVICT
-        is_due = slot.link and self._has_address not in {None, slot.link.role}
-        if is_due and slot.link_step:
-            return slot.link_step
+        if step := slot.link_step(self._has_address):
+            return step
         return Step.START if self._needs_start(slot) else None
 
     def _needs_start(self, slot: _Slot) -> bool:

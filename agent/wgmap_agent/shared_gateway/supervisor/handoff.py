@@ -123,18 +123,20 @@ class Handoff(DocumentedSection):
             yield f"route add default {via} table {_TABLE}"
 
     def fallback_commands(self) -> Iterator[str]:
-        """Yield the ``ip -batch`` lines that make ``routes`` unreachable without the link."""
-        yield from (
-            f"route replace unreachable {each} metric {_LAST_RESORT}" for each in self.routes
-        )
+        """Yield the ``ip -batch`` lines for the routes that apply while the link is gone.
+
+        They keep the traffic for the router from taking the machine's uplink instead.
+        """
+        for network in self.routes:
+            yield f"route replace unreachable {network} metric {_LAST_RESORT}"
+        for default in sorted({str(each.supernet(new_prefix=0)) for each in self.internet}):
+            yield f"route replace unreachable {default} table {_TABLE} metric {_LAST_RESORT}"
 
     def policy_commands(self, hop: IPAddress) -> Iterator[str]:
         """Yield the ``ip -batch`` lines for one IP version's rules, which outlast the link."""
         sources = [each for each in self.internet if each.version == hop.version]
         if not sources:
             return
-        # If the link vanishes, nothing may fall back to the machine's NAT.
-        yield f"route add unreachable default table {_TABLE} metric {_LAST_RESORT}"
         yield f"rule add priority {_PRIORITY} lookup main suppress_prefixlength 0"
         yield from (
             f"rule add priority {_PRIORITY + 1} from {own} table {_TABLE}" for own in sources

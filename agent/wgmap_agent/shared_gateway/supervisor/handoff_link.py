@@ -172,15 +172,14 @@ def _find_public_remote(interface: str) -> IPAddress | None:
 # In a tenant's namespace
 
 
-def prepare(handoff: Handoff) -> None:
-    """Give a new namespace the policy rules and fallback routes, which need no link."""
+def add_policy_rules(handoff: Handoff) -> None:
+    """Give a new namespace the policy rules, which need no link."""
     for hop in handoff.next_hops:
         iproute2.ip(handoff.policy_commands(hop), f"-{hop.version}")
-    add_fallbacks(handoff)
 
 
-def add_fallbacks(handoff: Handoff) -> None:
-    """Make the router's networks unreachable whenever the link is gone, unless that is done."""
+def set_fallbacks(handoff: Handoff) -> None:
+    """Make all that lies behind the router unreachable without the link. It can be repeated."""
     iproute2.ip(handoff.fallback_commands(), timeout_s=ATTACH_TIMEOUT_S)
 
 

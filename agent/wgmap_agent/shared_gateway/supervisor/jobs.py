@@ -120,6 +120,9 @@ class JobRunner:
             log.info(job.step.name.lower(), slot=job.slot)
         elif job.step is Step.SET_ROLE:
             await self._in_thread(partial(self._slots.set_role, job.slot, is_active=job.is_active))
+        elif job.step is Step.SET_FALLBACKS:
+            assert job.plan is not None
+            await self._in_thread(self._slots.set_fallbacks, job.slot, job.plan.handoff)
         elif job.step is Step.ATTACH:
             assert job.plan is not None
             await self._in_thread(self._slots.attach, job.slot, job.plan.handoff)

@@ -123,7 +123,7 @@ class Slots:
     def create(self, slot: int, worker: Worker, handoff: Handoff | None = None) -> None:
         """Make an empty slot's directory, namespace and link. ``mark`` completes it.
 
-        A hand-off gets only its policy rules here; ``attach`` makes its link.
+        A hand-off gets only its policy rules here; ``set_fallbacks`` and ``attach`` do the rest.
 
         After a change of ``tenants_per_worker``, it raises ConflictError until the slots of the
         former workers with the same user IDs have been removed.
@@ -156,17 +156,19 @@ class Slots:
             reserved = f"{DATA_PORT},{CONTROL_PORT}"
             sysctl.write("net", "ipv4", "ip_local_reserved_ports", value=reserved)
             if handoff is not None:
-                handoff_link.prepare(handoff)
+                handoff_link.add_policy_rules(handoff)
+
+    def set_fallbacks(self, slot: int, handoff: Handoff) -> None:
+        """Give a slot the fallback routes of its hand-off, whether or not it has some already."""
+        with _entered(self._netns(slot)):
+            handoff_link.set_fallbacks(handoff)
 
     def attach(self, slot: int, handoff: Handoff) -> None:
         """Make the link of a slot's hand-off, in place of whatever is left of a former one."""
         marker = self.directory(slot) / _HANDOFF
-        had_link = marker.exists()
         marker.unlink(missing_ok=True)
         with _entered(self._netns(slot)):
             handoff_link.delete()
-            if had_link:  # A slot that release 0.4 has made lacks these routes.
-                handoff_link.add_fallbacks(handoff)
         handoff_link.seal(handoff.interface)
         handoff_link.attach(handoff.interface, self._netns(slot).name)
         with _entered(self._netns(slot)):

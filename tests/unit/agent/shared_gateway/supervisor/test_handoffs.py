@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from support.sim import gateway_machine
 from support.sim.gateway_machine import REFUSED, GatewayMachine, installed, plan_of, tenant
 from wgmap_agent.shared_gateway.placement import Worker
-from wgmap_agent.shared_gateway.supervisor.core import MAX_ANNOUNCE_S, PROBE_S, Step
+from wgmap_agent.shared_gateway.supervisor.core import MAX_ANNOUNCE_S, PROBE_S, RETRY_S, Step
 
 ACME = tenant(1, "acme")
 TENANTS = tenant(0), ACME, tenant(2)
@@ -59,6 +59,38 @@ def test_a_restarted_supervisor_moves_the_addresses_before_it_has_planned_the_sl
     machine.give_list(TENANTS)
     machine.set_role(has_address=True)
     assert machine.addressed == {1}
+
+
+def test_a_new_slot_gets_its_fallback_routes_before_its_link_and_its_agent() -> None:
+    order = [Step.CREATE, Step.SET_FALLBACKS, Step.ATTACH, Step.START]
+    steps = started({"acme": "a"}).steps
+    assert [step for step, slot in steps if slot == 1 and step in order] == order
+
+
+@pytest.mark.parametrize("domain", [ACME.domain, REFUSED])
+def test_a_slot_that_is_taken_over_gets_its_fallback_routes_once_and_keeps_its_link(
+    domain: str,
+) -> None:
+    machine = GatewayMachine(started({"acme": "a"}).slots, handoffs={"acme": "a"})
+    machine.core.on_servers(do_answer=False)
+    machine.set_role(has_address=True)
+    machine.give_list([tenant(0), tenant(1, "acme", domain), tenant(2)])
+    assert machine.begun(Step.SET_FALLBACKS) == [1]
+    machine.run(60)
+    assert machine.begun(Step.SET_FALLBACKS) == [1]
+    assert machine.begun(Step.EVICT, Step.ATTACH, Step.START) == []
+
+
+def test_fallback_routes_that_fail_are_a_problem_until_a_retry_and_delay_no_failover() -> None:
+    machine = GatewayMachine(started({"acme": "a"}).slots, handoffs={"acme": "a"})
+    machine.fails = lambda job: job.step is Step.SET_FALLBACKS
+    machine.give_list(TENANTS)
+    machine.set_role(has_address=True)
+    assert (machine.addressed, list(machine.problems())) == ({1}, [1])
+    machine.fails = lambda _: False
+    machine.run(RETRY_S)
+    assert machine.begun(Step.SET_FALLBACKS) == [1, 1]
+    assert machine.problems() == {}
 
 
 def test_a_new_changed_or_removed_entry_replaces_only_its_tenants_slot() -> None:
