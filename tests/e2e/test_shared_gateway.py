@@ -93,7 +93,7 @@ NO_INITIATIONS = f"""table ip idle {{
 # It prints the statements that succeed, each tried in a copy of the worker's process.
 TRY_AS_WORKER = """
 import socket
-from wgmap.descriptors import pidfd_open
+from wgmap.descriptors import CLONE_NEWNET, pidfd_open, setns
 from wgmap_agent.shared_gateway.syscalls import *
 for statement in sys.argv[1:]:
     if os.fork() == 0:

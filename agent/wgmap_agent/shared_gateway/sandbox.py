@@ -24,6 +24,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from wgmap import seccomp
+from wgmap.descriptors import CLONE_NEWNET, setns
 from wgmap.wg import napi
 from wgmap_agent.host.store import CONTROL_KEY, TRUST
 from wgmap_agent.paths import IDENTITY
@@ -79,7 +80,7 @@ class Sandbox:
     def _enter_slot(self, slot: int) -> None:
         directory = WORKER_HOME / str(slot)
         with (directory / NETNS).open("rb") as network:
-            syscalls.setns(network.fileno(), syscalls.CLONE_NEWNET)
+            setns(network.fileno(), CLONE_NEWNET)
         with ExitStack() as stack:
             mounts = {HOME: syscalls.clone_mount(directory)}
             stack.callback(os.close, mounts[HOME])
@@ -88,7 +89,7 @@ class Sandbox:
                 mounts[resolv_conf] = syscalls.clone_mount(directory / RESOLV_CONF)
                 stack.callback(os.close, mounts[resolv_conf])
             syscalls.unshare(syscalls.CLONE_FS)
-            syscalls.setns(self._bare_mounts, syscalls.CLONE_NEWNS)
+            setns(self._bare_mounts, syscalls.CLONE_NEWNS)
             syscalls.unshare(syscalls.CLONE_NEWNS | syscalls.CLONE_NEWIPC)
             for target, mount in mounts.items():
                 syscalls.attach(mount, target)
@@ -102,11 +103,11 @@ def enter(directory: Path, worker: Worker) -> Sandbox:
     with (directory / USERNS).open("rb") as user_namespace:
         # The machine's user namespace owns these, so the worker can neither undo the mounts nor
         # configure the empty network of its main thread.
-        syscalls.unshare(syscalls.CLONE_NEWNS | syscalls.CLONE_NEWNET)
+        syscalls.unshare(syscalls.CLONE_NEWNS | CLONE_NEWNET)
         _mount_files(directory)
         os.setgroups([])
         bare_mounts = _make_bare_mounts(user_namespace.fileno())
-        syscalls.setns(user_namespace.fileno(), syscalls.CLONE_NEWUSER)
+        setns(user_namespace.fileno(), syscalls.CLONE_NEWUSER)
     os.setresgid(0, 0, 0)
     os.setresuid(0, 0, 0)
     syscalls.unshare(syscalls.CLONE_NEWNS | syscalls.CLONE_NEWIPC)
@@ -201,7 +202,7 @@ def _make_bare_mounts(user_namespace: int) -> int:
         try:
             syscalls.unshare(syscalls.CLONE_NEWNS)
             syscalls.unmount(WORKER_HOME)
-            syscalls.setns(user_namespace, syscalls.CLONE_NEWUSER)
+            setns(user_namespace, syscalls.CLONE_NEWUSER)
             syscalls.unshare(syscalls.CLONE_NEWNS)
             socket.send_fds(theirs, [b"made"], [os.open("/proc/self/ns/mnt", os.O_RDONLY)])
         except OSError as error:
@@ -244,7 +245,7 @@ def _drop_privileges() -> None:
 def _forbid_calls() -> None:
     calls: list[seccomp.Call] = [(name, {}) for name in _FORBIDDEN_CALLS if seccomp.number_of(name)]
     # In a network namespace of its own, a worker would escape the supervisor's quota of neighbours.
-    new_network = {0: seccomp.Flag(syscalls.CLONE_NEWNET)}
+    new_network = {0: seccomp.Flag(CLONE_NEWNET)}
     calls += [("unshare", new_network), ("clone", new_network)]
     seccomp.install(calls, seccomp.fail_with(errno.EPERM), otherwise=seccomp.ALLOW)
     # A filter cannot read the flags of clone3. After this error, libc uses clone.

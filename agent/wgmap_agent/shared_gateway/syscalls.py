@@ -1,6 +1,6 @@
 """The system calls for namespaces, mounts and capabilities that Python 3.11 lacks.
 
-All functions raise OSError.
+Those that other programs need too are in ``wgmap.descriptors``. All functions raise OSError.
 """
 
 import ctypes
@@ -13,12 +13,12 @@ from functools import cache
 from pathlib import Path
 
 from wgmap import seccomp
+from wgmap.descriptors import checked
 
 CLONE_FS = 0x0000_0200  # clone(2)
 CLONE_NEWNS = 0x0002_0000
 CLONE_NEWIPC = 0x0800_0000
 CLONE_NEWUSER = 0x1000_0000
-CLONE_NEWNET = 0x4000_0000
 PR_SET_DUMPABLE = 4  # prctl(2)
 PR_CAPBSET_DROP = 24
 PR_SET_NO_NEW_PRIVS = 38
@@ -57,19 +57,14 @@ class Capability(IntEnum):
     SYS_ADMIN = 21
 
 
-def setns(descriptor: int, kind: int) -> None:
-    """Move the calling thread into a namespace."""
-    _check("setns", _libc.setns(descriptor, kind))
-
-
 def unshare(kinds: int) -> None:
     """Move the calling thread into new namespaces."""
-    _check("unshare", _libc.unshare(kinds))
+    checked(_libc.unshare(kinds), "unshare")
 
 
 def prctl(option: int, value: int, second_value: int = 0) -> None:
     """Set an attribute of the calling thread."""
-    _check("prctl", _libc.prctl(option, *map(ctypes.c_ulong, (value, second_value, 0, 0))))
+    checked(_libc.prctl(option, *map(ctypes.c_ulong, (value, second_value, 0, 0))), "prctl")
 
 
 def set_thread_user(number: int) -> None:
@@ -79,7 +74,7 @@ def set_thread_user(number: int) -> None:
     """
     prctl(_PR_SET_KEEPCAPS, 1)
     for call in ("setresgid", "setresuid"):
-        _check(call, _libc.syscall(_number_with_32_bit_ids(call), number, number, number))
+        checked(_libc.syscall(_number_with_32_bit_ids(call), number, number, number), call)
 
 
 def set_capabilities(kept: Collection[Capability], passed_on: Collection[Capability]) -> None:
@@ -87,7 +82,7 @@ def set_capabilities(kept: Collection[Capability], passed_on: Collection[Capabil
     header = ctypes.create_string_buffer(struct.pack("Ii", _LINUX_CAPABILITY_VERSION_3, 0))
     permitted = sum(1 << capability for capability in kept)
     inheritable = sum(1 << capability for capability in passed_on)
-    _check("capset", _libc.capset(header, struct.pack("3I12x", permitted, permitted, inheritable)))
+    checked(_libc.capset(header, struct.pack("3I12x", permitted, permitted, inheritable)), "capset")
     for capability in passed_on:
         prctl(_PR_CAP_AMBIENT, _PR_CAP_AMBIENT_RAISE, capability)
 
@@ -96,28 +91,26 @@ def mount_tmpfs(target: Path, options: str) -> None:
     """Mount a new tmpfs."""
     flags = _MS_NOSUID | _MS_NOEXEC
     result = _libc.mount(b"tmpfs", bytes(target), b"tmpfs", flags, options.encode())
-    _check(f"mount {target}", result)
+    checked(result, f"mount {target}")
 
 
 def bind(source: Path, target: Path) -> None:
     """Bind-mount a file or a directory, with the mounts below it."""
     result = _libc.mount(bytes(source), bytes(target), None, _MS_BIND | _MS_REC, None)
-    _check(f"mount {target}", result)
+    checked(result, f"mount {target}")
 
 
 def clone_mount(source: Path) -> int:
     """Return a descriptor for a bind mount of a path, with the mounts below it, for ``attach``."""
     flags = _OPEN_TREE_CLONE | _AT_RECURSIVE | os.O_CLOEXEC
-    descriptor: int = _libc.syscall(_SYS_OPEN_TREE, -1, bytes(source), flags)
-    _check(f"open_tree {source}", descriptor)
-    return descriptor
+    return checked(_libc.syscall(_SYS_OPEN_TREE, -1, bytes(source), flags), f"open_tree {source}")
 
 
 def attach(mount: int, target: Path) -> None:
     """Put a mount from ``clone_mount`` at an absolute path, also in another mount namespace."""
     flags = _MOVE_MOUNT_F_EMPTY_PATH
     result = _libc.syscall(_SYS_MOVE_MOUNT, mount, b"", -1, bytes(target), flags)
-    _check(f"move_mount {target}", result)
+    checked(result, f"move_mount {target}")
 
 
 def unmount(target: Path) -> None:
@@ -125,17 +118,17 @@ def unmount(target: Path) -> None:
     # The kernel is asked, because a bind mount within one file system looks like a plain directory.
     result = _libc.umount2(bytes(target), _MNT_DETACH | _UMOUNT_NOFOLLOW)
     if ctypes.get_errno() not in {errno.EINVAL, errno.ENOENT}:
-        _check(f"umount {target}", result)
+        checked(result, f"umount {target}")
 
 
 def share(target: Path) -> None:
     """Make later mounts below a mount appear in its copies, also in other mount namespaces."""
-    _check(f"mount {target}", _libc.mount(None, bytes(target), None, _MS_SHARED, None))
+    checked(_libc.mount(None, bytes(target), None, _MS_SHARED, None), f"mount {target}")
 
 
 def stop_propagation() -> None:
     """Keep the later mounts of this mount namespace out of all others."""
-    _check("mount /", _libc.mount(None, b"/", None, _MS_REC | _MS_SLAVE, None))
+    checked(_libc.mount(None, b"/", None, _MS_REC | _MS_SLAVE, None), "mount /")
 
 
 def set_read_only(target: Path, is_read_only: bool, *, is_recursive: bool = True) -> None:
@@ -145,16 +138,10 @@ def set_read_only(target: Path, is_read_only: bool, *, is_recursive: bool = True
     attributes = struct.pack("4Q", *set_and_clear, 0, 0)
     size = ctypes.c_size_t(len(attributes))
     result = _libc.syscall(_SYS_MOUNT_SETATTR, -1, bytes(target), flags, attributes, size)
-    _check(f"mount_setattr {target}", result)
+    checked(result, f"mount_setattr {target}")
 
 
 @cache
 def _number_with_32_bit_ids(call: str) -> int | None:
     """Return the number of a system call. On 32-bit machines, the plain name has 16-bit IDs."""
     return seccomp.number_of(f"{call}32") or seccomp.number_of(call)
-
-
-def _check(call: str, result: int) -> None:
-    if result < 0:
-        code = ctypes.get_errno()
-        raise OSError(code, os.strerror(code), call)

@@ -1,18 +1,12 @@
 """A named network namespace: run commands, open sockets and list processes inside it."""
 
-import ctypes
-import os
 import socket
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
-from pathlib import Path
-from typing import BinaryIO
 
+from wgmap.descriptors import in_network
 from wgmap_chaos.lab import removal, shell
-
-_CLONE_NEWNET = 0x40000000  # setns(2); Python has os.setns only from 3.12
-_libc = ctypes.CDLL(None, use_errno=True)
 
 
 @dataclass(frozen=True)
@@ -42,10 +36,8 @@ class Namespace:
         the calling thread, so none that belongs elsewhere may run in between.
         """
         with ExitStack() as stack:
-            home = stack.enter_context(Path("/proc/thread-self/ns/net").open("rb"))
             with (removal.NETNS_ROOT / self.name).open("rb") as target:
-                _setns(target)
-            stack.callback(_setns, home)
+                stack.enter_context(in_network(target.fileno()))
             yield
 
     def pids(self) -> set[int]:
@@ -61,9 +53,3 @@ def socket_in(
         sock = socket.socket(family, kind, protocol)
     sock.setblocking(False)
     return sock
-
-
-def _setns(namespace: BinaryIO) -> None:
-    if _libc.setns(namespace.fileno(), _CLONE_NEWNET):
-        code = ctypes.get_errno()
-        raise OSError(code, os.strerror(code), "setns")

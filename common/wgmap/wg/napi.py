@@ -10,7 +10,6 @@ daemon in a sandbox asks ``napi_helper``. Start reading at ``switch_off``.
 """
 
 import asyncio
-import ctypes
 import errno
 import os
 import secrets
@@ -18,6 +17,8 @@ import socket
 from collections.abc import Collection, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+
+from wgmap.descriptors import mount_detached
 
 # An idle peer's memory in the kernel. tests/e2e/wg/test_peer_cost.py measures both.
 PEER_BYTES = 3 << 10
@@ -30,11 +31,6 @@ HELPER_TIMEOUT_S = 15.0  # systemd may have to start it first.
 
 _SYSFS = Path("/sys")
 _PROC = Path("/proc")
-_SYS_FSOPEN = 430  # fsopen(2); these numbers are the same on all supported architectures
-_SYS_FSCONFIG = 431
-_SYS_FSMOUNT = 432
-_CLOEXEC = 1  # FSOPEN_CLOEXEC and FSMOUNT_CLOEXEC
-_FSCONFIG_CMD_CREATE = 6
 
 
 async def switch_off(interface: str) -> None:
@@ -83,13 +79,11 @@ def mounted_sysfs() -> Iterator[Path]:
 
     Raises OSError, with EPERM if the thread lacks CAP_SYS_ADMIN.
     """
-    with ExitStack() as stack:
-        context = _system_call(_SYS_FSOPEN, b"sysfs", _CLOEXEC)
-        stack.callback(os.close, context)
-        _system_call(_SYS_FSCONFIG, context, _FSCONFIG_CMD_CREATE, None, None, 0)
-        mount = _system_call(_SYS_FSMOUNT, context, _CLOEXEC, 0)
-        stack.callback(os.close, mount)
+    mount = mount_detached("sysfs")
+    try:
         yield Path(f"/proc/thread-self/fd/{mount}")
+    finally:
+        os.close(mount)
 
 
 @contextmanager
@@ -127,11 +121,3 @@ async def _ask(helper: Path, interface: str) -> None:
     code = answer[0] if answer else errno.ECONNRESET
     if code:
         raise OSError(code, os.strerror(code))
-
-
-def _system_call(number: int, *arguments: int | bytes | None) -> int:
-    result: int = ctypes.CDLL(None, use_errno=True).syscall(number, *arguments)
-    if result < 0:
-        code = ctypes.get_errno()
-        raise OSError(code, os.strerror(code))
-    return result

@@ -11,21 +11,19 @@ name, and Linux puts the accepted socket into the client's namespace. The answer
 errno or 0.
 """
 
-import ctypes
 import errno
 import fcntl
 import os
 import socket
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from pathlib import Path
 
+from wgmap.descriptors import in_network
 from wgmap.wg import napi
 
 IDLE_S = 10.0
 _SD_LISTEN_FDS_START = 3  # sd_listen_fds(3)
 _SIOCGSKNS = 0x894C  # linux/sockios.h
-_CLONE_NEWNET = 0x4000_0000  # setns(2)
 
 
 def serve(listener: socket.socket) -> None:
@@ -62,19 +60,10 @@ def _switch_off(interface: str) -> None:
 def _in_network_of(connection: socket.socket) -> Iterator[None]:
     """Enter a socket's network namespace, and leave it: a tenant's removal kills all inside."""
     with (
-        Path("/proc/thread-self/ns/net").open("rb") as home,
         os.fdopen(fcntl.ioctl(connection, _SIOCGSKNS), "rb") as namespace,
+        in_network(namespace.fileno()),
     ):
-        _enter(namespace.fileno())
-        try:
-            yield
-        finally:
-            _enter(home.fileno())
-
-
-def _enter(namespace: int) -> None:
-    if ctypes.CDLL(None, use_errno=True).setns(namespace, _CLONE_NEWNET):
-        raise OSError(ctypes.get_errno(), "cannot enter a network namespace")
+        yield
 
 
 if __name__ == "__main__":

@@ -26,6 +26,7 @@ from ipaddress import ip_interface
 from pathlib import Path
 
 from wgmap.addresses import IPAddress
+from wgmap.descriptors import in_network
 from wgmap.errors import ConflictError, WgmapError
 from wgmap.files import replace_file
 from wgmap.net import conntrack, neighbour_discovery, sysctl
@@ -405,9 +406,5 @@ def _delete_directory(path: Path, *mounts: str) -> None:
 @contextmanager
 def _entered(netns: Path) -> Iterator[None]:
     """Move the calling thread, and the programs that it starts, into a network namespace."""
-    with Path("/proc/thread-self/ns/net").open("rb") as home, netns.open("rb") as target:
-        syscalls.setns(target.fileno(), syscalls.CLONE_NEWNET)
-        try:
-            yield
-        finally:
-            syscalls.setns(home.fileno(), syscalls.CLONE_NEWNET)
+    with netns.open("rb") as target, in_network(target.fileno()):
+        yield
