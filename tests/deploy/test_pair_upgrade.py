@@ -142,7 +142,7 @@ def test_a_tenant_that_neither_machine_served_does_not_block_an_upgrade(
 def test_the_number_of_tenants_per_worker_is_written_only_if_set(
     tmp_path: Path, control: ControlHost
 ) -> None:
-    cases = {"set": ("1", 1), "unset": (0, None)}
+    cases = {"set": ("1", 1), "largest": (100, 100), "unset": (0, None)}
     hosts = {
         name: fake_host(tmp_path / name)
         | {

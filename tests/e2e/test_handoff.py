@@ -182,7 +182,7 @@ def test_a_tenant_with_a_hand_off_has_its_own_worker_and_both_machines_are_healt
     for machine in isp.gateway.machines:
         status = machine.status()
         assert status is not None
-        assert [tenant.worker for tenant in status.tenants] == ["0", "1", "0-99"]
+        assert [tenant.worker for tenant in status.tenants] == ["0", "1", "0-24"]
         wait_until(partial(has_no_problem, machine), machine.describe)
         assert [verdict for verdict, _ in handoff_findings(machine)] == ["ok", "ok"]
     slots = json.loads(isp.gateway.lab.wgmap("--json", "gateway", "show", "edge"))["slots"]

@@ -41,6 +41,7 @@ from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_agent.host import control_client
 from wgmap_agent.shared_gateway.addresses import HARDWARE_ADDRESS, link_of
 from wgmap_agent.shared_gateway.firewall.machine_rules import COUNTERS
+from wgmap_agent.shared_gateway.placement import DEFAULT_TENANTS_PER_WORKER
 from wgmap_agent.shared_gateway.supervisor import neighbours
 from wgmap_agent.shared_gateway.supervisor.core import Version
 from wgmap_agent.shared_gateway.supervisor.list_copy import JOURNAL_FILE, LIST_FILE, ListCopy
@@ -463,7 +464,7 @@ def test_code_in_a_worker_reaches_no_other_worker_and_not_the_machine(
         f"os.kill({machine.supervisor.pid}, 0)",
         f"setns(pidfd_open({other}), CLONE_NEWNET)",
         f"setns(pidfd_open({machine.supervisor.pid}), CLONE_NEWNET)",
-        f"os.setuid({2 * 100 + 1})",  # the first user beyond the worker's
+        f"os.setuid({2 * DEFAULT_TENANTS_PER_WORKER + 1})",  # the first user beyond the worker's
         "open('/run/worker/orders.json', 'a')",
         "os.unlink('/run/worker/socket')",
         f"open('/run/worker/{machine.slot('evil')}/version', 'a')",
@@ -744,9 +745,10 @@ def test_a_new_number_of_tenants_per_worker_moves_the_unsigned_tenants(
         wait_until(has_workers, standby.describe)
 
     serve_with(f"tenants_per_worker = 2\n{settings}", ["0", "0-1", "2-3"])
-    serve_with(settings, ["0", "0-99", "0-99"])
+    serve_with(f"tenants_per_worker = 25\n{settings}", ["0", "0-24", "0-24"])
+    serve_with(settings, ["0", "0-24", "0-24"])
     assert standby.thread("acme") == signed
-    assert re.search(r"evil +2 +0-99 +served", show_tenants(standby)[1])
+    assert re.search(r"evil +2 +0-24 +served", show_tenants(standby)[1])
 
 
 def test_a_namespace_with_too_many_neighbours_is_replaced(gateway: SharedGateway) -> None:

@@ -101,6 +101,10 @@ def wait_for_worker(machine: Machine, version: str) -> None:
     wait_until(is_serving, machine.describe)
 
 
+def worker_names(machine: Machine) -> list[str]:
+    return [directory.name for directory in (machine.directory / WORKERS).iterdir()]
+
+
 def namespace_inode(machine: Machine) -> int:
     return (machine.directory / str(machine.slot(TENANT)) / "netns").stat().st_ino
 
@@ -117,6 +121,7 @@ def test_an_upgrade_and_a_rollback_keep_the_slot_and_its_session_and_count_each_
     machine.stop(signal.SIGKILL)  # It has not reported the last bytes.
     machine.start()
     wait_for_worker(machine, __version__)
+    assert worker_names(machine) == ["0-99"]  # That release's default is not this one's.
     use_exit(gateway, 2)
 
     machine.stop()
@@ -127,3 +132,22 @@ def test_an_upgrade_and_a_rollback_keep_the_slot_and_its_session_and_count_each_
     assert namespace_inode(machine) == namespace
     machine.stop()
     assert exit_bytes(gateway) == (1 + 2 + 4) * PACKET_BYTES
+
+
+def test_a_reboot_brings_the_default_size_which_a_rollback_keeps_if_the_file_names_it(
+    gateway: SharedGateway, old_agent: Path
+) -> None:
+    machine = gateway.machines[0]
+    machine.wipe()
+    machine.start()
+    gateway.wait_until_serving(TENANT)
+    assert worker_names(machine) == ["0-24"]
+    wait_for_session(gateway)
+    namespace = namespace_inode(machine)
+
+    machine.stop()
+    machine.config.write_text(f"tenants_per_worker = 25\n{machine.config.read_text()}")
+    machine.start(str(old_agent))
+    wait_for_worker(machine, previous_release.VERSION)
+    use_exit(gateway, 1)
+    assert (worker_names(machine), namespace_inode(machine)) == (["0-24"], namespace)

@@ -17,7 +17,7 @@ from rollout.site import Site
 from wgmap_agent.shared_gateway.supervisor.worker_client import MAX_SILENCE_S
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(1800)]
-WORKER = "wgmap-tenants-worker@0-99"
+WORKER = "wgmap-tenants-worker@0-24"
 
 
 @pytest.fixture(scope="module")

@@ -326,7 +326,7 @@ def enable_gateway(
     "--tenants-per-worker",
     type=int,
     metavar="N",
-    help="Tenants whose agents share one process, from 1 to 100. Default: 100.",
+    help="Tenants whose agents share one process, from 1 to 100. Default: 25.",
 )
 @supervisor_config_option
 def enable_shared_gateway(config: Path, **options: object) -> None:
@@ -402,7 +402,7 @@ def _show_tenants(directory: Path, *, check: bool) -> ExitCode:
 
 
 @program.command("run-worker", hidden=True)
-@click.argument("name", help="The worker's first and last slot, such as 0-99, or its only one.")
+@click.argument("name", help="The worker's first and last slot, such as 0-24, or its only one.")
 @supervisor_dir_option
 def run_worker(name: str, directory: Path) -> None:
     """Run the agents of some tenants of a shared gateway, in their worker's sandbox.

@@ -19,6 +19,7 @@ from wgmap_agent.config import ControlSection, DataSection, GatewaySection
 from wgmap_agent.host import reach
 from wgmap_agent.shared_gateway.addresses import LINK_PREFIX
 from wgmap_agent.shared_gateway.firewall import unanswered
+from wgmap_agent.shared_gateway.placement import Worker, choose_worker_size
 from wgmap_agent.shared_gateway.supervisor import capacity, status
 from wgmap_agent.shared_gateway.supervisor.config import SharedGatewayConfig
 from wgmap_agent.shared_gateway.supervisor.core import PROBING_THREADS
@@ -136,18 +137,21 @@ def _check_router(slots: Slots, name: str, slot: int | None, handoff: Handoff) -
 
 def _check_capacity(config: SharedGatewayConfig) -> Finding:
     """Warn if memory or a kernel's limit will soon be short, or say what a full pair needs."""
-    workers: list[str | None] = []  # of each tenant
+    rows: list[status.TenantRow] = []
     with suppress(WgmapError):  # Another check reports that no supervisor runs.
-        workers += (tenant.worker for tenant in status.read(config.directory).tenants)
-    threads = ceil(napi.count_threads(_INTERFACES) / max(1, len(workers)))
+        rows += status.read(config.directory).tenants
+    threads = ceil(napi.count_threads(_INTERFACES) / max(1, len(rows)))
+    workers = {Worker.parse(row.worker) for row in rows if row.worker}
+    size = choose_worker_size(config.tenants_per_worker, workers)
+    alone = sum(len(worker.slots) == 1 for worker in workers)
 
     def describe_shortages(tenants: int) -> str:
         # The signed tenants are taken to stay as many, and the others to fill their workers.
-        count = min(tenants, len(set(workers)) + ceil(tenants / config.tenants_per_worker))
-        shortages = capacity.find_shortages(tenants, count, config.tenants_per_worker, threads)
+        count = min(tenants, alone + ceil(tenants / size))
+        shortages = capacity.find_shortages(tenants, count, size, threads)
         return ", ".join(map(_describe_shortage, shortages))
 
-    soon = min(SLOTS, max(1, ceil(HEADROOM * len(workers))))
+    soon = min(SLOTS, max(1, ceil(HEADROOM * len(rows))))
     if lacking := describe_shortages(soon):
         advice = "add memory, or set these sysctls in /etc/sysctl.d; or lower --max-tenants"
         return warned("capacity", f"{soon} tenants would need {lacking}", advice)

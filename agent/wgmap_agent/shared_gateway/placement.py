@@ -1,7 +1,7 @@
 """Says which worker runs the tenant of a slot, and as which users. It does no I/O.
 
-Both follow from the slot, so there is no table of assignments. With 100 tenants per worker, slot
-107 is in the worker "100-199". A tenant that is signed or has a hand-off has the worker "107" to
+Both follow from the slot, so there is no table of assignments. With 25 tenants per worker, slot
+107 is in the worker "100-124". A tenant that is signed or has a hand-off has the worker "107" to
 itself.
 
 A worker's user namespace has the user 0 for its main thread, and two users for each slot. On the
@@ -14,10 +14,14 @@ machine they are, counted from ``first_uid``::
 The offsets are fixed, because a worker's user namespace outlives an upgrade.
 """
 
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from wgmap.protocol.shared_gateways import LOW_SLOTS, SLOTS
 
+# A killed worker restarts its agents on one core, so its return takes time in proportion to them.
+# But each worker also costs the memory of a Python process.
+DEFAULT_TENANTS_PER_WORKER = 25
 MAX_TENANTS_PER_WORKER = 100
 _IDS_PER_SLOT = 3
 
@@ -36,7 +40,7 @@ class Worker(NamedTuple):
 
     @property
     def name(self) -> str:
-        """The name of its directory, and the instance of its unit: "100-199" or "107"."""
+        """The name of its directory, and the instance of its unit: "100-124" or "107"."""
         return f"{self.first}-{self.last}" if self.last > self.first else str(self.first)
 
     @property
@@ -57,6 +61,16 @@ class Worker(NamedTuple):
     def resolver_id(self, slot: int) -> int:
         """Return the ID, in the user namespace, of a tenant's dnsmasq."""
         return self.agent_id(slot) + 1
+
+
+def choose_worker_size(setting: int | None, installed: Iterable[Worker]) -> int:
+    """Return a machine's tenants per worker: its setting, or else the size of its shared workers.
+
+    Another size means new namespaces, which interrupts their tenants. Only the operator may ask for
+    that, so the default applies only to a machine without shared workers, as after a boot.
+    """
+    shared = (len(worker.slots) for worker in installed if len(worker.slots) > 1)
+    return setting or max(shared, default=DEFAULT_TENANTS_PER_WORKER)
 
 
 def worker_of(slot: int, tenants_per_worker: int, *, is_alone: bool) -> Worker:

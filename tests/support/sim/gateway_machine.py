@@ -56,7 +56,7 @@ class GatewayMachine:
     def __init__(
         self,
         slots: Mapping[int, Installed] | None = None,
-        tenants_per_worker: int = 100,
+        tenants_per_worker: int | None = 100,
         handoffs: Mapping[str, str] | None = None,
     ) -> None:
         """Start a supervisor. ``handoffs`` has the digest of each, by the tenant's name."""

@@ -50,10 +50,10 @@ class SharedGatewayConfig(DocumentedSection):
     post_quantum: PostQuantum | None = None
     """Give every tenant's agent this `agent.post_quantum`; absent: its default. It concerns the
     tunnels to the tenants' hosts, not those to devices. A change restarts the tenants' agents."""
-    tenants_per_worker: int = Field(default=100, ge=1, le=MAX_TENANTS_PER_WORKER)
-    """Tenants whose agents share one process; with 1, none do. A signed tenant is always alone,
-    as is one with a hand-off. A change makes the machine set up its tenants anew, so make it on the
-    standby."""
+    tenants_per_worker: int | None = Field(default=None, ge=1, le=MAX_TENANTS_PER_WORKER)
+    """Tenants whose agents share one process; with 1, none do; absent: 25, but shared workers of
+    another size stay until the next boot. A signed tenant is always alone, as is one with a
+    hand-off. A new number makes the machine set up its tenants anew, so set it on the standby."""
     launcher: Literal["systemd", "processes"] = "systemd"
     """Run the workers as units, or as plain processes without limits, as in a lab."""
     directory: Path = paths.TENANTS

@@ -33,7 +33,7 @@ from typing import NamedTuple, TypeAlias
 from wgmap.protocol.shared_gateways import HANDOFF_PROBLEM, SLOTS, ListedTenant
 from wgmap_agent.core.problems import Note
 from wgmap_agent.core.schedule import MAX_DOUBLINGS, Timers
-from wgmap_agent.shared_gateway.placement import Worker, worker_of
+from wgmap_agent.shared_gateway.placement import Worker, choose_worker_size, worker_of
 from wgmap_agent.shared_gateway.supervisor.handoff import Handoff
 from wgmap_agent.shared_gateway.supervisor.job_queue import JobQueue
 
@@ -238,11 +238,16 @@ class Core:
     """
 
     def __init__(
-        self, tenants_per_worker: int, *, cores: int, handed_off: Container[str] = ()
+        self, tenants_per_worker: int | None, *, cores: int, handed_off: Container[str] = ()
     ) -> None:
-        """Begin without slots. ``handed_off`` has the names of the tenants with a hand-off."""
+        """Begin without slots.
+
+        ``tenants_per_worker`` is the operator's setting, if there is one. ``handed_off`` has the
+        names of the tenants with a hand-off.
+        """
         self.occupied: set[int] = set()
         self._tenants_per_worker = tenants_per_worker
+        self._worker_size = choose_worker_size(tenants_per_worker, ())
         self._handed_off = handed_off
         self._max_evicted = max(MIN_EVICTED, cores)
         self._queues = {
@@ -277,6 +282,8 @@ class Core:
 
     def adopt(self, installed: Mapping[int, Installed]) -> None:
         """Take over the slots that a former supervisor has left, before the first list."""
+        workers = (content.worker for content in installed.values())
+        self._worker_size = choose_worker_size(self._tenants_per_worker, workers)
         for number, content in sorted(installed.items()):
             slot = _Slot(number, installed=content, is_connected=True)
             slot.needs_rebuild = not content.version.tenant
@@ -284,7 +291,7 @@ class Core:
             slot.link = _Link(is_attached=True) if content.version.handoff else None
             self._slots[number] = slot
             self.occupied.add(number)
-            shared = worker_of(number, self._tenants_per_worker, is_alone=False)
+            shared = worker_of(number, self._worker_size, is_alone=False)
             if len(content.worker.slots) > 1 and content.worker != shared:
                 self._former_workers.setdefault(content.worker, set()).add(number)
 
@@ -626,7 +633,7 @@ class Core:
         """Return the worker that a slot's listed tenant should have."""
         tenant = slot.tenant
         is_alone = tenant is not None and (bool(tenant.signer) or tenant.name in self._handed_off)
-        return worker_of(slot.number, self._tenants_per_worker, is_alone=is_alone)
+        return worker_of(slot.number, self._worker_size, is_alone=is_alone)
 
     # Outdated slots
 

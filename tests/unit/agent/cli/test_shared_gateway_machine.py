@@ -17,6 +17,7 @@ from wgmap.net.link_routes import LinkRoute
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.cli import doctor, main, shared_gateway
 from wgmap_agent.host import reach
+from wgmap_agent.shared_gateway.placement import worker_of
 from wgmap_agent.shared_gateway.supervisor import capacity, status
 from wgmap_agent.shared_gateway.supervisor.status import MachineStatus, TenantRow
 
@@ -130,8 +131,9 @@ def test_doctor_says_what_a_full_pair_needs_and_warns_before_a_limit_is_reached(
     monkeypatch.setattr(capacity, "_read", lambda name: limits.get(name, 1 << 30))
     monkeypatch.setattr(capacity, "_KERNEL_WIREGUARD", config)
 
-    def finding(tenants: int) -> Finding:
-        rows = [TenantRow("", slot, "", (), str(slot // 100)) for slot in range(tenants)]
+    def finding(tenants: int, size: int = 100) -> Finding:
+        workers = (worker_of(slot, size, is_alone=False) for slot in range(tenants))
+        rows = [TenantRow("", slot, "", (), each.name) for slot, each in enumerate(workers)]
         monkeypatch.setattr(status, "read", lambda _: MachineStatus("edge", 1, True, [], rows))
         findings = doctor.check(config.with_name("agent.toml"))
         return next(each for each in findings if each.check == "capacity")
@@ -143,13 +145,16 @@ def test_doctor_says_what_a_full_pair_needs_and_warns_before_a_limit_is_reached(
     assert "pid_max" not in finding(2000).detail
     limits = {"user.max_net_namespaces": 50}
     assert "user.max_net_namespaces = 102 (it is 50)" in finding(100).detail
+    assert "suffice for 5000" in finding(100, size=25).detail
+    limits = {capacity.MEMORY: 40_000}
+    assert "5000 tenants would need 41.0 GB" in finding(5000, size=25).detail
     limits = {}
     assert "suffice for 5000" in finding(5000).detail
     limits = {"kernel.threads-max": 15_000}
     assert finding(100).verdict == "ok"
     monkeypatch.setattr("wgmap.wg.napi.count_threads", lambda _: 100 * 100)
     assert finding(100).verdict == "warn"
-    assert "kernel.threads-max = 15631 (it is 15000)" in finding(100).detail
+    assert "kernel.threads-max = 15629 (it is 15000)" in finding(100).detail
 
 
 def test_an_inotify_limit_that_cannot_be_raised_is_a_shortage_and_no_error(

@@ -21,7 +21,8 @@ shared_gateway_client_networks: []
 # DNS servers for the Internet's names. If empty, those of the machine.
 shared_gateway_resolvers: []
 
-# How many tenants share a process; with 1, none do. If 0, the release's default.
+# How many tenants share a process; with 1, none do. If 0, the release's default, which a machine
+# with workers of another size takes at its next boot.
 shared_gateway_tenants_per_worker: 0
 
 # Post-quantum protection of the tunnels to the tenants' hosts: on, required or off. If empty, the

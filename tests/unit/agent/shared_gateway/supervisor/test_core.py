@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from support.sim.gateway_machine import CORES, REFUSED, GatewayMachine, installed, tenant
 from wgmap_agent.core.problems import Note
-from wgmap_agent.shared_gateway.placement import Worker
+from wgmap_agent.shared_gateway.placement import DEFAULT_TENANTS_PER_WORKER, Worker
 from wgmap_agent.shared_gateway.supervisor.core import (
     INSPECTION_ROUND_S,
     MAX_RETRY_S,
@@ -282,3 +282,33 @@ def test_a_new_number_of_tenants_per_worker_replaces_the_workers_in_turn(
     assert machine.slots == installed(600, after)
     assert machine.problems() == {}
     assert machine.fewest_serving >= 600 - most_unserved - CORES
+
+
+@pytest.mark.guarantee
+@pytest.mark.parametrize("size", [100, 30, 2])
+def test_without_a_setting_the_workers_keep_their_size_also_for_new_tenants(size: int) -> None:
+    machine = GatewayMachine(installed(150, size), None)
+    machine.set_role(has_address=True)
+    machine.give_list(map(tenant, range(250)))
+    machine.run(60)
+    assert machine.begun(Step.DISCONNECT, Step.EVICT) == []
+    assert machine.slots == installed(250, size)
+    assert machine.problems() == {}
+
+
+@pytest.mark.parametrize(("setting", "size"), [(None, DEFAULT_TENANTS_PER_WORKER), (100, 100)])
+def test_after_a_boot_the_workers_have_the_size_of_the_setting_or_else_the_default(
+    setting: int | None, size: int
+) -> None:
+    machine = GatewayMachine({}, setting)
+    machine.give_list(map(tenant, range(150)))
+    assert machine.slots == installed(150, size)
+
+
+def test_the_worker_of_a_signed_tenant_does_not_decide_the_size_of_the_others() -> None:
+    signed = tenant(0, signer=b"key")
+    former = GatewayMachine()
+    former.give_list([signed])
+    machine = GatewayMachine(former.slots, None)
+    machine.give_list([signed, tenant(1)])
+    assert machine.slots[1].worker == Worker(0, DEFAULT_TENANTS_PER_WORKER - 1)
