@@ -174,6 +174,7 @@ BENCHMARK = Benchmark(
         "flood": measure_flood,
         "failover": measure_failover,
         "tenants": tenants.measure,
+        "workers": tenants.measure_workers,
         "table": machine_table.measure,
     },
     targets=[

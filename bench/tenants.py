@@ -4,6 +4,8 @@ This is a case of the benchmark ``devices``. One pair with one server grows thro
 tenant's cost is the growth of the holder's cost between the first two, divided by the added
 tenants. The largest size then meets the faults. The variable WGMAP_BENCH_TENANTS sets another one.
 
+The case ``workers`` kills workers of three sizes on a smaller pair, for their ratios in one run.
+
 Each tenant has an exit and an enrolled device. Only every DEVICE_SPACING-th device runs, because
 a lab's two cores must also carry both machines. The API is asked about all tenants.
 """
@@ -29,6 +31,7 @@ from wgmap.cli.api_client import Client
 from wgmap.clock import now
 from wgmap.protocol.shared_gateways import SEATS
 from wgmap.wg.keys import PrivateKey
+from wgmap_agent.shared_gateway.placement import DEFAULT_TENANTS_PER_WORKER, MAX_TENANTS_PER_WORKER
 from wgmap_chaos.faults import processes, servers
 from wgmap_chaos.lab.inotify import raised_inotify_limit
 from wgmap_chaos.lab.lab import Lab
@@ -39,6 +42,10 @@ from wgmap_chaos.workloads.flow import FLOW_PORT, Flow
 from wgmap_cluster.config import ControlSection
 
 SIZES = 10, 110, 250
+# One machine has workers of each size. The first machine's last worker is left with 20 tenants.
+WORKER_SIZES = 25, MAX_TENANTS_PER_WORKER
+WORKERS_TENANTS = 120
+GROWTH_STEP = 8  # tenants. Beside other load, two cores cannot start all at once on both machines.
 DEVICE_SPACING = 5
 SERVER = "ms1"
 WIREGUARD = "wireguard-go"
@@ -65,6 +72,9 @@ TARGETS = [
     Target.at_most("tenants/worker", "lost", 0),
     Target.at_most("tenants/server", "lost", 0),
     Target.at_most("tenants/suspension", "time", 2),
+    Target(
+        f"workers/{DEFAULT_TENANTS_PER_WORKER}", f"workers/{MAX_TENANTS_PER_WORKER}", "time", 0.25
+    ),
 ]
 
 
@@ -121,6 +131,24 @@ def measure(run: Run) -> Iterator[Sample]:
             yield from asyncio.run(fault())
 
 
+def measure_workers(run: Run) -> Iterator[Sample]:
+    """Kill workers of three sizes, each on the holder. A sample's case is the worker's tenants."""
+    tenants = run.size(WORKERS_TENANTS, short=5)
+    with (
+        raised_inotify_limit(tenants * (len(SEATS) * INTERFACES + 1)),
+        Lab(servers=1, agents=0, hosts=BARE_HOSTS) as lab,
+    ):
+        pair = Pair(run, lab)
+        pair.set_worker_sizes(run.size(WORKER_SIZES, short=(3, 4)))
+        for size in (*range(GROWTH_STEP, tenants, GROWTH_STEP), tenants):
+            pair.prioritize()
+            pair.grow(size)
+        yield from pair.measure_worker(0)
+        yield from pair.measure_worker(tenants - 1)
+        list(pair.move_address())
+        yield from pair.measure_worker(0)
+
+
 def compare(before: Cost, after: Cost) -> Iterator[Sample]:
     """Yield the cost of each tenant that was added between two measurements."""
     added = after.tenants - before.tenants
@@ -145,6 +173,7 @@ class Pair:
     """A lab's shared gateway, and the steps of the benchmark. Methods raise WgmapError."""
 
     def __init__(self, run: Run, lab: Lab) -> None:
+        self._run = run
         self._lab = lab
         self._api = Client(lab.paths.socket(SERVER))
         self._settle_s = run.size(SETTLE_S, short=1.0)
@@ -155,6 +184,18 @@ class Pair:
         self._start_counting()
         self._empty_kernel_mb = _kernel_mb()
         self._growth_s = 0.0
+
+    def prioritize(self) -> None:
+        """Put the server and the present processes of both machines above other work."""
+        pids = [pid for machine in self._gateway.machines for pid in machine.pids()]
+        self._run.prioritize(self._lab, pids)
+
+    def set_worker_sizes(self, sizes: tuple[int, int]) -> None:
+        """Restart the two supervisors, each with its ``tenants_per_worker``."""
+        for machine, size in zip(self._gateway.machines, sizes, strict=True):
+            machine.stop()
+            machine.config.write_text(f"tenants_per_worker = {size}\n{machine.config.read_text()}")
+            machine.start()
 
     # Growth
 
@@ -262,22 +303,44 @@ class Pair:
         used_s = max(meter.used_s() for meter in meters)
         yield Sample("move", "processor time for a tenant", 1e3 * used_s / len(self._tenants), "ms")
 
-    async def kill_worker(self) -> list[Sample]:
-        """Kill the holder's first worker, and wait until its tenants' agents are registered."""
+    def measure_worker(self, number: int) -> Iterator[Sample]:
+        """Yield the memory and the restart of the holder's worker that has the nth tenant."""
+        self.prioritize()
+        time.sleep(self._settle_s)
+        workers = self._holder.workers()
+        pid = workers[self._tenants[number]]
+        size = list(workers.values()).count(pid)
+        memory_mb = psutil.Process(pid).memory_full_info().uss / 1e6
+        yield Sample(str(size), "memory for a tenant", memory_mb / size, "MB")
+        for sample in asyncio.run(self.kill_worker(number)):
+            yield sample._replace(case=str(size))
+
+    async def kill_worker(self, number: int = 0) -> list[Sample]:
+        """Kill the holder's worker of the nth tenant, and wait until its agents are registered."""
         holder = self._holder
         workers = holder.workers()
-        pid = workers[self._tenants[0]]
+        pid = workers[self._tenants[number]]
         tenants = [tenant for tenant, each in workers.items() if each == pid]
         assert pid is not None, "the worker runs"
+
+        def find_worker() -> int | None:
+            return holder.workers()[self._tenants[number]]
+
         async with self._traffic() as flows:
             await processes.kill([pid])
             killed_at = now()
+            await asyncio.to_thread(
+                self._wait, lambda: find_worker() not in {None, pid}, "a worker"
+            )
+            successor = find_worker()
+            assert successor is not None, "the new worker runs"
+            self._run.prioritize(pids=[successor])
             for tenant in tenants:
                 await asyncio.to_thread(
                     self._wait, partial(holder.is_registered, tenant), f"{tenant} is back"
                 )
             restart_s = now() - killed_at
-            used_s = cpu_s(psutil.Process(holder.workers()[self._tenants[0]]))
+            used_s = cpu_s(psutil.Process(successor))
             await asyncio.to_thread(self._wait_until_served)
         return [
             Sample("worker", "tenants", len(tenants), ""),
