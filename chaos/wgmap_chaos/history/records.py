@@ -253,8 +253,8 @@ class Load(_Record):
 class Subscribed(_Record):
     """A sample of how many simulated hosts would learn of a move of their contacts.
 
-    A host counts if it is registered, and its subscriptions are at two live servers, or at the only
-    one. A server is live if it answers with authority, and has not restarted since it accepted the
+    A host counts if it is registered, and has a subscription to each peer at a live server.
+    A server is live if it answers with authority, and has not restarted since it accepted the
     subscription. So the hosts of a dead server do not count, even before they notice. A host that
     counts is judged again only when the live servers change (``workloads.census``).
     """

@@ -325,8 +325,9 @@ TIMES_LEGEND = (
     " the worst operation."
 )
 FLEET_LEGEND = (
-    "The pause is the longest time without an answer to the probes' lookups, and never less than"
-    " their interval. A host is subscribed while two live servers, or the only one, would tell it"
+    "The peers are those that a host held: the lowest mean, and the fewest of any host."
+    " The pause is the longest time without an answer to the probes' lookups, and never less than"
+    " their interval. A host is subscribed while a live server would tell it"
     " of each peer's move; the time until all are counts from the heal. A server's load is the mean"
     " just before the fault, while that is held, and from the heal to the round's end. CPU is in"
     " percent of one core, for all its processes and wireguard-go."

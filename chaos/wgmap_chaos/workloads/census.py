@@ -3,8 +3,9 @@
 A host cannot tell: it learns of a server's death or restart only when it next talks to it. So a
 *witness* for each responder asks every server all the time, and the hosts are compared with it.
 
-A new contact has a single subscription for a second, so in a large crowd some host always lacks
-one. Hence a host counts from its first moment with all subscriptions, until its servers change.
+A new contact is subscribed to only at the server that has answered it, which may be one that the
+witness does not count yet. Hence a host counts from its first moment with all subscriptions, until
+its servers change.
 """
 
 import asyncio
