@@ -285,6 +285,8 @@ class StreamConsumer:
         for row in frame.rows:
             if self._loading is None:
                 _collect_effects(tables, row, effects)
+                if isinstance(row, Peer):  # Its records have its ID, even if no mapping changes.
+                    self.answers.invalidate(row.number)
                 if tables.policies or self.change_feed:
                     self._invalidate_rights(frame.index, row, effects)
             tables.put(row)

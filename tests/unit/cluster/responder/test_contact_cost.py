@@ -7,6 +7,7 @@ import sys
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
+from math import ceil
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -89,5 +90,6 @@ def test_a_contact_takes_three_datagrams_and_a_bounded_number_of_calls(
         receive([lookup(number, distance) for number in HOSTS])
         assert len(sent) == 2 * len(HOSTS), "a notification and a reply, each in one packet"
         receive([(acknowledgement(data), source) for data, source in sent if wants_ack(data)])
-    assert network.service.counters["notification.acknowledged"] == 2 * len(HOSTS) / SAMPLE_INTERVAL
+    sampled = ceil(2 * len(HOSTS) / SAMPLE_INTERVAL)
+    assert network.service.counters["notification.acknowledged"] == sampled
     assert len(calls) / len(HOSTS) <= MAX_CALLS, Counter(calls).most_common(10)

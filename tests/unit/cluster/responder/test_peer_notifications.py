@@ -75,7 +75,7 @@ def test_an_acknowledgement_in_the_format_of_real_agents_is_timed_too() -> None:
     assert measured(network) == (1, 0.021)
 
 
-def test_one_in_sixteen_notifications_asks_for_a_receipt_and_is_timed() -> None:
+def test_a_sample_of_the_notifications_asks_for_a_receipt_and_is_timed() -> None:
     network = Network(*THREE)
     asking = []
     for count in range(2 * SAMPLE_INTERVAL + 1):
@@ -84,7 +84,7 @@ def test_one_in_sixteen_notifications_asks_for_a_receipt_and_is_timed() -> None:
         network.now += 0.01
         network.acknowledge(actions)
         network.tick(REPEAT_S)
-    assert asking == [0, 16, 32]
+    assert asking == [0, SAMPLE_INTERVAL, 2 * SAMPLE_INTERVAL]
     assert measured(network) == (3, 0.03)
     assert "peer_notification.timed_out" not in noted(network)
 
