@@ -22,6 +22,10 @@ class ActivePeers:
     def __len__(self) -> int:
         return len(self._mappings)
 
+    def mapping_at(self, prefix: IPNetwork) -> Mapping | None:
+        """Return the mapping of the active peer that has a prefix."""
+        return next((each for each in self._mappings.values() if prefix in each.prefixes), None)
+
     def apply(
         self, now: float, update: MappingUpdate, server: Server | None, active_s: float
     ) -> None:
@@ -40,16 +44,17 @@ class ActivePeers:
             self._mappings[mapping.peer_id] = mapping
             self._subscriptions.subscribe(now, server, mapping, update.stamps.get(mapping.peer_id))
 
-    def on_checked(self, now: float, checked: Checked) -> None:
-        """Extend the mappings that a check has confirmed."""
+    def on_checked(self, now: float, checked: Checked, min_age_s: float) -> None:
+        """Extend the mappings that a check has confirmed, if they have grants or a certain age."""
         for mapping in self._subscriptions.on_checked(now, checked):
-            self._mappings[mapping.peer_id] = self._subscriptions.extend(now, checked, mapping)
+            assert mapping.confirmed is not None
+            if mapping.grants is not None or now >= mapping.confirmed + min_age_s:
+                self._mappings[mapping.peer_id] = self._subscriptions.extend(now, checked, mapping)
 
     def on_unknown_prefix(self, now: float, prefix: IPNetwork) -> None:
         """Remove the peer that had a prefix for which an authoritative reply has no mapping."""
-        for mapping in list(self._mappings.values()):
-            if prefix in mapping.prefixes:
-                self._remove(now, mapping.peer_id)
+        if mapping := self.mapping_at(prefix):
+            self._remove(now, mapping.peer_id)
 
     def on_expired(self, now: float, key: PublicKey) -> None:
         """Remove the peer whose mapping no server has confirmed in time."""

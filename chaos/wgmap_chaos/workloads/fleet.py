@@ -2,7 +2,8 @@
 
 The *checked calls* come at rates of the whole fleet, and half of them concern a few hosts, so that
 calls on one EID overlap. Besides, each host may move and make contacts in its tenant at its own
-rates. All of it is recorded alike. The fleet has a process of its own (``fleet_process``).
+rates. All of it is recorded alike. The hosts may also begin with a number of peers (``circles``),
+which they then keep. The fleet has a process of its own (``fleet_process``).
 
 An agent soon avoids a server that is cut off, and prefers any answer with authority. That would
 hide the answers that the checkers most need to see. So some checked lookups are *audited*: they are
@@ -14,8 +15,10 @@ Hence some checked registrations *race* an older one, which has just been sent t
 
 import asyncio
 import gc
+import os
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
+from contextlib import suppress
 from functools import partial
 from ipaddress import IPv4Address
 from random import Random
@@ -23,20 +26,24 @@ from typing import Any, NamedTuple, TypeVar
 
 from wgmap.clock import now
 from wgmap_agent.core.nonces import Purpose
+from wgmap_agent.core.schedule import NEVER
 from wgmap_chaos.crowd.host import Host
 from wgmap_chaos.crowd.identity import Identity, ServerEndpoint
 from wgmap_chaos.crowd.members import PORT, Member
 from wgmap_chaos.history.records import CROWD, Call, Late, Op, Record
+from wgmap_chaos.lab import priority
 from wgmap_chaos.lab.waiting import until, until_true
-from wgmap_chaos.workloads import probes, recorded_crowd
+from wgmap_chaos.workloads import circles, probes, recorded_crowd
 from wgmap_chaos.workloads.background import Pace, running
 from wgmap_chaos.workloads.census import Census
+from wgmap_chaos.workloads.missed_changes import MissedChanges
 from wgmap_chaos.workloads.recorded_crowd import RecordedCrowd
 
 FIRST_EID = IPv4Address("10.66.208.0")  # above those of the lab's agents, devices and LAN
 FIRST_WITNESS_EID = IPv4Address("10.66.207.0")
 # The numbers of ``Member``. The probes have those below.
 FIRST_WITNESS = 100
+DEAF = 199
 FIRST_CLIENT = 200
 HOT = 8  # this many clients get HOT_SHARE of the checked calls
 HOT_SHARE = 0.5
@@ -60,9 +67,11 @@ class Plan(NamedTuple):
     tenants: Sequence[int]  # instance IDs: that of the default tenant, then consecutive ones
     clients: int
     askers: int
+    peers: int
     registers: float
     lookups: float
     refreshes: float
+    checks: float
     moves_per_day: float
     contacts_per_hour: float
     has_probes: bool  # whose registrations are read at the end too
@@ -82,9 +91,13 @@ class Plan(NamedTuple):
             for number, tenant in enumerate(self.tenants[: self.responders + 1])
         ]
 
+    def deaf(self) -> Identity:
+        """Return the host of ``missed_changes``, which is in the tenant of the first client."""
+        return recorded_crowd.identity("deaf", Member(DEAF), FIRST_WITNESS_EID + 1)
+
     def enrolments(self) -> list[dict[str, object]]:
         """Return the entries for ``POST /v1/imports`` of all hosts that the fleet starts with."""
-        hosts = (*self.witnesses(), *map(self.client, range(self.clients)))
+        hosts = (*self.witnesses(), self.deaf(), *map(self.client, range(self.clients)))
         return [host.enrolment() for host in hosts]
 
 
@@ -102,6 +115,8 @@ class Fleet:
         hosts_rng = Random(f"hosts {plan.seed}")  # noqa: S311  # as above
         self._calls = RecordedCrowd(plan.netns, PORT, servers, hosts_rng, record)
         self._crowd = self._calls.crowd
+        if plan.peers:
+            self._crowd.environment.active_s = NEVER
         self._witnesses = [self._crowd.add(witness) for witness in plan.witnesses()]
         self._clients: list[Host] = []
         self._retired: list[Host] = []
@@ -110,6 +125,8 @@ class Fleet:
             self._admit(self._crowd.add(plan.client(number)))
         self._askers = set(self._clients[: max(plan.askers, len(plan.tenants))])
         self._census = Census(self._witnesses, self._clients, plan.responders)
+        deaf = self._crowd.add(plan.deaf())
+        self._missed_changes = MissedChanges(self._calls, deaf, self._clients[0], record)
         self._pace = Pace()
         self._tasks: set[asyncio.Task[object]] = set()
         self._stopped = asyncio.Event()
@@ -119,15 +136,22 @@ class Fleet:
         self._crowd.set_servers(servers)
 
     async def start(self) -> None:
-        """Start the enrolled hosts, a few at a time, and wait for them. Raises StuckError."""
+        """Start the enrolled hosts, a few at a time, and give them peers. Raises StuckError."""
 
         async def start(host: Host) -> None:
             await self._calls.start(host)
             await until_true(lambda: host.is_settled, f"{host.identity.name} has started")
             self._crowd.spread_timers(host)
 
+        async def meet(host: Host) -> None:
+            await circles.meet(self._crowd, host, self._circle(host))
+
         await _for_each(start, self._crowd.hosts)
+        await _for_each(meet, self._clients)
         gc.freeze()  # A collection that visited all hosts would make them miss their timers.
+        # Real hosts have cores of their own, and do not wait while the servers start.
+        with suppress(PermissionError):
+            priority.favour([os.getpid()])
 
     async def run(self) -> None:
         """Make calls until stopped, then wait until no registration is left. Raises StuckError."""
@@ -136,6 +160,7 @@ class Fleet:
             (plan.registers, self._register),
             (plan.lookups, partial(self._ask, Op.LOOKUP)),
             (plan.refreshes, partial(self._ask, Op.REFRESH)),
+            (plan.checks, lambda: self._spawn(self._missed_changes.miss_one())),
         )
         own = (
             (plan.clients * plan.moves_per_day / 86_400, self._move),
@@ -264,7 +289,7 @@ class Fleet:
 
     def _contact(self) -> None:
         host = self._rng.choice(self._clients)
-        if others := self._neighbours(host):
+        if others := self._circle(host) or self._neighbours(host):
             target = self._rng.choice(others).identity
             self._spawn(self._calls.ask(host, target, Op.LOOKUP, Purpose.CONTACT))
 
@@ -290,6 +315,9 @@ class Fleet:
         self._spawn(self._calls.ask(asker, identity, op, Purpose.CONTACT))
         if self._rng.random() < AUDIT_SHARE:
             self._spawn(self._calls.ask_at(server, asker, identity, op))
+
+    def _circle(self, host: Host) -> list[Host]:
+        return circles.circle_of(host, self._by_tenant[host.identity.tenant], self._plan.peers)
 
     def _neighbours(self, host: Host) -> list[Host]:
         return [other for other in self._by_tenant[host.identity.tenant] if other is not host]
