@@ -293,12 +293,12 @@ def test_an_agent_is_notified_of_exactly_the_peers_in_its_last_check() -> None:
 
 def test_a_subscription_by_a_check_brings_a_change_of_the_policy() -> None:
     network = Network(*ROWS, *policy_rows(rule("r", "*", "*", "tcp/22")))
-    network.check("a1", "a3")
+    network.check("a1", "a2")
     unrelated = policy_rows(rule("r", "*", "*", "tcp/22") + rule("s", "web", "db", "*"))
     assert notifies(network.change(*unrelated) + network.tick(60)) == []
     changed = policy_rows(rule("r", "*", "*", "tcp/23"))
     ((to, push),) = notifies(network.change(*changed) + network.tick(0.01))
-    assert (to, push.records[0].stamp) == (control("a1"), stamp(network, "a3"))
+    assert (to, push.records[0].stamp) == (control("a1"), stamp(network))
 
 
 def test_a_check_in_pages_keeps_the_peers_of_all_pages_even_if_the_last_is_repeated() -> None:
