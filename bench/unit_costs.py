@@ -82,6 +82,6 @@ def cores_in_use(work_cores: float, messages_per_s: float) -> float:
     A message that finds the responder idle also pays for waking it, as in the case ``contacts`` of
     ``lookups``. That happens to a part ``1 - load`` of them, so it does not lower the capacity.
     """
-    singly_us = figure("lookups", "contacts/100,000 peers", "processor time")
+    singly_us = figure("lookups", "contacts/1,000 peers", "processor time")  # Its caches are warm.
     waking_cores = messages_per_s * max(0.0, singly_us - prices()["contact"].us) / 1e6
     return max(work_cores, (work_cores + waking_cores) / (1 + waking_cores))

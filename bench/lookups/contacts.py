@@ -5,6 +5,7 @@ its reply, and the destination's notification. Contacts come singly, which is th
 case: the responder wakes up for each.
 """
 
+import random
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -23,6 +24,7 @@ def measure(run: Run) -> Iterator[Sample]:
     """Time first contacts in both fleets, interleaved so that machine noise affects both alike."""
     sizes = run.size((1000, 100_000), short=(100, 200))
     contacts = run.size(1000, short=10)
+    rng = random.Random(1)
     with network(run) as sockets, ExitStack() as stack:
         responders = {}
         for port, size in enumerate(sizes, FIRST_PORT):
@@ -35,7 +37,8 @@ def measure(run: Run) -> Iterator[Sample]:
                 stopwatch = Stopwatch(pid)
                 fleet.datagrams = 0
                 for host in islice(senders, contacts):
-                    fleet.exchange([fleet.contact(host)])
+                    distance = rng.randrange(1, hosts.HOSTS_PER_TENANT)
+                    fleet.exchange([fleet.contact(host, distance)])
                     time.sleep(PAUSE_S)
                 yield Sample(case, "processor time", stopwatch.cpu_us() / contacts, "µs")
                 yield Sample(case, "datagrams", fleet.datagrams / contacts, "each")

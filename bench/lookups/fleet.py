@@ -88,9 +88,9 @@ class Fleet:
 
     # ------------------------------------------------------------------------------ requests
 
-    def contact(self, host: Host) -> Request:
+    def contact(self, host: Host, distance: int = hosts.STRANGER) -> Request:
         """Return a host's lookup of a stranger, which the responder notifies."""
-        stranger = host.neighbour(hosts.STRANGER)
+        stranger = host.neighbour(distance)
         request = self._lookup(host, stranger.prefixes[0], NOTIFIES | BEGINS)
         return request._replace(notified=stranger.control_address.packed)
 
