@@ -267,6 +267,22 @@ def test_a_lost_notification_of_a_contact_is_sent_again_for_a_repeated_lookup(de
     assert lab.time_ping(alice, bob) <= lab.first_contact_s + repeats_s + 2 * delay + 1e-6
 
 
+def test_a_lost_notification_of_a_silent_session_is_sent_again_before_that_counts_as_lost():
+    lab = Lab(delay=0.02, agents=2, servers=3)
+    alice, bob = lab.hosts
+    lab.start()
+    lab.time_ping(alice, bob)
+    lab.run(5)
+    bob.power_off()
+    bob.saved = replace(bob.saved, peers=())  # It cannot tell alice of its reboot.
+    bob.reboot()
+    lab.run(5)
+    fault = Fault("ctl.data.push", destination=bob.name)
+    lab.network.faults.append(fault)
+    assert lab.time_outage(alice, bob, 20.0) < Settings().lost_s / 2
+    assert fault.matched
+
+
 def test_a_contact_whose_peer_answers_is_not_repeated():
     lab = Lab(delay=0.02, agents=2, servers=3)
     lab.start()

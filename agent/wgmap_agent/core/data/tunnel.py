@@ -257,7 +257,9 @@ class Tunnel:
         )
 
     def awaits_peer(self) -> bool:
-        """Return whether the tunnel is being set up, and the peer's agent has sent nothing yet."""
+        """Return whether a setup, or data, has had no answer at all from the peer."""
+        if self.phase is Phase.UP:
+            return self.heard_at < self.session.unanswered_since != NEVER
         return self.phase is Phase.PENDING and self.heard_at < self.since
 
     def is_silent(self, now: float) -> bool:
