@@ -23,6 +23,7 @@ from bench.support import fake_replica, previous_release
 from bench.support.peers import derive_key
 from bench.support.processes import forked, spawned
 from wgmap.addresses import IPNetwork, host_prefix
+from wgmap.clock import now
 from wgmap.lisp import codec
 from wgmap.lisp.codec import NONCE
 from wgmap.lisp.messages import BEGINS, LISP_PORT, NOTIFIES
@@ -136,13 +137,15 @@ class Fleet:
             if is_notification(received[1]):
                 self.acknowledge(*received)
 
-    def exchange(self, requests: Iterable[Request], batch: int = BATCH) -> None:
+    def exchange(
+        self, requests: Iterable[Request], batch: int = BATCH, timeout_s: float = TIMEOUT_S
+    ) -> None:
         """Send requests in batches, each after the effects of the last. Raises TimeoutError."""
         remaining = iter(requests)
         while next_batch := tuple(islice(remaining, batch)):
-            self._exchange_batch(next_batch)
+            self._exchange_batch(next_batch, now() + timeout_s)
 
-    def _exchange_batch(self, requests: Sequence[Request]) -> None:
+    def _exchange_batch(self, requests: Sequence[Request], deadline: float) -> None:
         with self._paused():
             for request in requests:
                 self.send(request.sender, request.data)
@@ -152,8 +155,9 @@ class Fleet:
         }
         unacknowledged = []
         while missing_answers > 0 or missing_notifications:
-            if not (received := self.receive(TIMEOUT_S)):
-                raise TimeoutError("the responder's answer or notification is missing")
+            # Repeated notifications may keep coming, so silence alone cannot end the wait.
+            if (left_s := deadline - now()) <= 0 or not (received := self.receive(left_s)):
+                break
             recipient, data = received
             if is_notification(data):
                 missing_notifications.discard((recipient, data[NONCE]))
@@ -164,6 +168,8 @@ class Fleet:
         with self._paused() if unacknowledged else nullcontext():
             for recipient, data in unacknowledged:
                 self.acknowledge(recipient, data)
+        if missing_answers > 0 or missing_notifications:
+            raise TimeoutError("the responder's answer or notification is missing")
 
     @contextmanager
     def _paused(self) -> Iterator[None]:

@@ -36,7 +36,8 @@ RATE = 9_000  # messages a second, without the acknowledgements that the respond
 SECONDS = 60
 TICK_S = 0.001  # The messages that are due within it are sent together.
 WARM_UP_BATCH = 128
-WARM_UP_ATTEMPTS = 3
+WARM_UP_TIMEOUT_S = 0.5
+WARM_UP_ATTEMPTS = 60
 MAX_OVERRUN = 0.02  # of the time; a slower sender has not offered the load
 KINDS: dict[str, Callable[[Fleet, Host], Request]] = {
     "contact": Fleet.contact,
@@ -82,7 +83,7 @@ def _subscribe(fleet: Fleet) -> None:
     while batch := [fleet.first_check(host) for host in islice(everybody, WARM_UP_BATCH)]:
         for _ in range(WARM_UP_ATTEMPTS):  # The responder sheds what has waited for a busy CPU.
             with suppress(TimeoutError):
-                fleet.exchange(batch, WARM_UP_BATCH)
+                fleet.exchange(batch, WARM_UP_BATCH, WARM_UP_TIMEOUT_S)
                 break
         else:
             raise LabError("the responder does not answer checks")
