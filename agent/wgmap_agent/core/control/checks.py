@@ -75,8 +75,12 @@ class Checks:
         }
         self._turn += 1
         server = servers[self._turn % len(servers)]
-        if not (server.unresponsive or self._is_running(server)):
+        if server.unresponsive or self._is_running(server):
+            return
+        if len(self._remaining.get(server, ())) > 1:
             self._send_page(now, server)
+        else:  # The list of an unanswered check is outdated by now.
+            self.check(now, server)
 
     def _turn_s(self) -> float:
         return self._round_s / len(self._servers.all)
