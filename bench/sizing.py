@@ -291,8 +291,10 @@ def _wireguard_cores(agents: int, load: Mapping[str, float]) -> float:
     packets = 2 * load["all"] + load["contact"]
     packets += sum(load[kind] for kind in unit_costs.KERNEL_PACKETS)
     handshake_us = HANDSHAKE_US + LINK_US * agents / KEY_BUCKETS
-    packet_us = PACKET_US + LINK_US * agents / INDEX_BUCKETS / 2  # A hit ends halfway on average.
-    kernel_cores = (load["handshake"] * handshake_us + packets * packet_us) / 1e6
+    search_us = LINK_US * agents / INDEX_BUCKETS / 2  # A hit ends halfway on average.
+    searches = load["all"] + load["keepalive"]  # Only a packet that arrives in a tunnel needs one.
+    kernel_us = load["handshake"] * handshake_us + packets * PACKET_US + searches * search_us
+    kernel_cores = kernel_us / 1e6
     if not _may_use_wireguard_go(agents):
         return kernel_cores
     return max(kernel_cores, _on_the_line("wireguard-go load", agents) / 100)
