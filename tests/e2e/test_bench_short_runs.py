@@ -20,7 +20,7 @@ def run_short(benchmark: str, case: str, out: Path) -> samples.Series:
 
 def test_the_simulated_fleet_counts_each_kind_that_the_sizing_needs(tmp_path: Path) -> None:
     series = run_short("messages", unit_costs.POLICY, tmp_path)
-    for kind in ("check", *unit_costs.NOT_MESSAGES):
+    for kind in ("all", "check", "handshake", "keepalive", "quiet probe", "sent bytes"):
         assert series[f"{unit_costs.POLICY}/{unit_costs.HOUR}", kind][0] > 0, kind
 
 
