@@ -246,7 +246,11 @@ def _million() -> str:
         ("its memory with only the tables", "memory of the tables", "{:,.0f} MB"),
         ("with all subscriptions and cached records", "memory", "{:,.0f} MB"),
     )
-    rows = ((title, form.format(results.median(case, metric))) for title, metric, form in figures)
+    values = ((title, results.median(case, metric), form) for title, metric, form in figures)
+    rows = (
+        (title, form.format(value) if math.isfinite(value) else "no answer")
+        for title, value, form in values
+    )
     return results.table((f"with {case}", "result"), rows)
 
 
