@@ -5,14 +5,20 @@ from dataclasses import replace
 from ipaddress import ip_address, ip_network
 
 import pytest
+from msgspec import structs
 
 from support.builders.policies import policy_commands, rule
 from support.sim.agents.lab import DELAYS, Lab
 from support.sim.agents.network import ALWAYS, Fault
+from wgmap.addresses import prefix_to_bytes
+from wgmap.lisp import codec
+from wgmap.lisp.messages import MapNotify
 from wgmap.protocol.checks import PAGE_PEERS
 from wgmap_agent.core.control.subscriptions import MAX_FAILED_TRIALS, RETRY_S, SPREAD_S
+from wgmap_agent.core.data.tunnels import VERSIONS
 from wgmap_agent.core.hosting import Hosting
 from wgmap_agent.core.settings import Settings
+from wgmap_cluster.responder import registrations
 from wgmap_cluster.state import commands
 
 # Rare dumps of WireGuard make an hour cheap, and cause no message.
@@ -191,6 +197,57 @@ def test_a_peer_that_suppresses_all_records_about_it_loses_its_tunnel_minutes_af
     apply(lab, NARROW)
     limit_s = TURN_S + (MAX_FAILED_TRIALS + 1) * RETRY_S
     lab.wait_until(lambda: db.agent.mapping_at(web.eid) is None, limit_s)
+
+
+@pytest.mark.parametrize("is_authoritative", [False, True], ids=["no lease", "wrapped version"])
+def test_a_record_that_confirms_nothing_does_not_shield_a_mapping_from_checks(is_authoritative):
+    lab, web, db = connected(subnets=[LAN])
+    lose_notifications(lab, db)
+    lab.network.faults.append(Fault("ctl.data.reply", destination=db.name, count=ALWAYS))
+    lab.set_prefixes(web.number, f"{web.eid}/32")
+    lab.run(1)
+    version = max(db.agent.mapping_at(web.eid).prefixes.values()) + VERSIONS // 2 + 1
+    changes = {"version": version} if is_authoritative else {"authoritative": False}
+    records = tuple(replace(record, **changes) for record in lab.records_of(web))
+    assert records[0].stamp
+    source = lab.servers[0].info.control_address
+    db.call(db.agent.on_server_message, source, codec.encode(MapNotify(1, records)))
+    assert db.agent.mapping_at(ip_address("10.66.20.1"))
+    limit_s = TURN_S + (MAX_FAILED_TRIALS + 1) * RETRY_S
+    lab.wait_until(lambda: db.agent.mapping_at(ip_address("10.66.20.1")) is None, limit_s)
+
+
+def test_checks_whose_answers_are_lost_list_the_peers_that_were_met_meanwhile():
+    lab, _, db = connected()
+    stranger = lab.start_host(3)
+    lab.network.faults.append(Fault("ctl.data.stamps", destination=db.name, count=ALWAYS))
+    lab.run(ROUND_S)
+    lab.time_ping(stranger, db)
+    lab.run(3 * ROUND_S)
+    assert subscribed_at(lab, db, stranger) == 3
+
+
+def test_a_forged_stamp_renews_no_endpoint_that_is_no_longer_allowed():
+    lab, web, _ = connected()
+    lab.set_peer(web, allowed_endpoints=(prefix_to_bytes(ip_network("192.0.2.0/24")),))
+    web.power_off()
+    peer = lab.state.peer(web.name)
+    [own] = lab.state.mappings_of(peer.number)
+    locators = tuple(structs.replace(each, is_proven=False) for each in own.locators)
+    offers = (commands.Offer(own.prefix, locators, own.ttl_minutes),)
+    nonce = lab.registration(web).nonce + 1
+    lab.apply(commands.Register(peer.control_address, nonce, peer.tenant, own.data_key, offers))
+
+    def is_renewed():
+        lab.run(1)
+        service = lab.servers[0].service
+        current = service.consumer.tables.peers[peer.number]
+        stamp = registrations._registration_stamp(service.consumer.tables, current)
+        return service._registrations.renew(current, stamp)
+
+    assert is_renewed()
+    lab.set_peer(web, allowed_endpoints=())
+    assert not is_renewed()
 
 
 def test_a_server_without_a_lease_confirms_nothing():

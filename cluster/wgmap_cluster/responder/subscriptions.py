@@ -5,8 +5,9 @@ the responder restarts. The table may hold tens of millions, so a subscription h
 agent has *rounds* instead. The end of a round ends the subscriptions that the agent has neither
 listed in a check, nor been told about, during that round.
 
-An agent's check ends its round. A subscriber that sends no checks, such as a LISP router, ends a
-round with its first message after MAX_ROUND_S, so each of its lookups subscribes it for a TTL.
+The last page of a check ends a round that has lasted for MIN_ROUND_S. A subscriber that sends no
+checks, such as a LISP router, ends a round with its first message after MAX_ROUND_S, so each of its
+lookups subscribes it for a TTL.
 
 An agent that has stopped ends no round. It is soon notified no longer, but its tunnels outlast it.
 So its subscriptions stay for KEPT_S, and a revocation finds them (``unconfirmed``).
@@ -15,22 +16,23 @@ So its subscriptions stay for KEPT_S, and a revocation finds them (``unconfirmed
 from collections import OrderedDict, deque
 from collections.abc import Iterator, Mapping
 from collections.abc import Set as AbstractSet
+from itertools import filterfalse
 from math import inf
 
 from msgspec import Struct
 
 from wgmap.identifiers import PeerNumber, TenantId
 from wgmap.lisp.messages import MAX_TTL_MINUTES
-from wgmap.protocol.timing import ANSWER_TIMEOUT_S
 from wgmap_cluster.responder.shares import Quota
 from wgmap_cluster.responder.stream_consumer import SERVER_SET
 from wgmap_cluster.state.rows import Peer
 
+# Longer than a WireGuard session, so no page that is repeated or held back ends a second round. It
+# also limits how often an agent can make the responder walk all its subscriptions.
+MIN_ROUND_S = 200.0
 MAX_ROUND_S = 60.0 * MAX_TTL_MINUTES
 STOPPED_S = 2 * MAX_ROUND_S  # A round that lasts so long belongs to an agent that has stopped.
 KEPT_S = 7 * 86_400.0  # By default no tunnel outlasts its agent for longer.
-# A check may have left before the agent heard of a peer, and arrive or be repeated this much later.
-CROSSING_S = 4 * ANSWER_TIMEOUT_S
 MAX_RECENT = 4096  # pairs that are listed for operators
 NEVER_TOLD = -inf  # the time of a subscription that only checks have asked for
 
@@ -41,8 +43,7 @@ class _Subscriber(Struct, gc=False):
     tenant: TenantId
     round_began_at: float
     told_at: dict[PeerNumber, float]  # by subject: the last reply or notification about it
-    listed: set[PeerNumber] | None = None  # in the pages of a check that is not complete yet
-    last_page: int | None = None  # the hash of that page's subjects, if its check had several
+    listed: set[PeerNumber] | None = None  # in the pages of this round that have not ended it
 
 
 class Subscriptions:
@@ -93,28 +94,23 @@ class Subscriptions:
     def on_check(
         self, agent: Peer, listed: Mapping[PeerNumber, int], now: float, *, is_last_page: bool
     ) -> None:
-        """Subscribe an agent to the subjects in a page of its check; the last one ends the round.
+        """Subscribe an agent to the subjects in a page of its check, which may end the round.
 
         ``listed`` has the fingerprint of each subject's present verdict.
         """
-        subscriber = self._by_agent.get(agent.number) or self._add_subscriber(agent, now)
-        for subject in listed.keys() - subscriber.told_at.keys():
+        subscriber = self._by_agent.get(agent.number)
+        if subscriber is None:  # Its first check ends a round, so that no list has to be kept.
+            subscriber = self._add_subscriber(agent, now - MIN_ROUND_S - 1)
+        told_at = subscriber.told_at
+        for subject in filterfalse(told_at.__contains__, listed):
             self._insert(subject, agent.number, subscriber, listed[subject], now)
-        if not is_last_page:
-            subscriber.listed = subscriber.listed or set()
-            subscriber.listed |= listed.keys() & subscriber.told_at.keys()
-            return
-        kept: AbstractSet[PeerNumber] = listed.keys()
-        if subscriber.listed is not None:
-            subscriber.last_page = hash(frozenset(listed))
-        elif subscriber.last_page is not None and subscriber.last_page == hash(frozenset(listed)):
-            # The answer to a last page was lost. Its repeat looks like a whole check, but must not
-            # end the subscriptions of the pages before it.
-            kept = subscriber.told_at.keys()
+        if is_last_page and now >= subscriber.round_began_at + MIN_ROUND_S:
+            self._end_round(agent.number, subscriber, listed.keys(), now)
+            subscriber.listed = None
+        elif subscriber.listed is None:
+            subscriber.listed = set(filter(told_at.__contains__, listed))
         else:
-            subscriber.last_page = None
-        self._end_round(agent.number, subscriber, kept, now)
-        subscriber.listed = None
+            subscriber.listed.update(filter(told_at.__contains__, listed))
 
     def on_agent_message(self, agent: PeerNumber, now: float) -> None:
         """End the round of a subscriber that runs, but has sent no check for MAX_ROUND_S."""
@@ -131,6 +127,8 @@ class Subscriptions:
         del fingerprints[agent]
         if not fingerprints:
             del self._by_subject[subject]
+        if subscriber.listed:
+            subscriber.listed.discard(subject)
         self.quota.count(subscriber.tenant, -1)
 
     def forget(self, agent: PeerNumber) -> None:
@@ -186,9 +184,8 @@ class Subscriptions:
     ) -> None:
         unlisted = subscriber.told_at.keys() - listed
         unlisted.difference_update(subscriber.listed or ())
-        kept_since = min(subscriber.round_began_at, now - CROSSING_S)
         for subject in unlisted:
-            if subscriber.told_at[subject] < kept_since:
+            if subscriber.told_at[subject] < subscriber.round_began_at:
                 self.discard(subject, agent)
         subscriber.round_began_at = now
         self._by_agent.move_to_end(agent)

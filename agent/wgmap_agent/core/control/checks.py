@@ -4,16 +4,18 @@ Such a *check* (``wgmap.protocol.checks``) subscribes the agent at that server, 
 mappings and renews its registration. Each server gets one in every ``Settings.renew_s``. So every
 server has every subscription, and the death of one causes almost no message.
 
-A long list is sent in pages, each after the answer to the one before. A page without an answer is
-repeated, and the server is pinged. If that does not help, the server's next turn resumes there.
+A long list is sent in pages by rising peer ID, each after the answer to the one before. A page is
+made from the peers that are held when it is sent. One without an answer is repeated, and the server
+is pinged. If that does not help, the server's next turn resumes there.
 """
 
-from collections import deque
+import heapq
 from collections.abc import Collection
 from dataclasses import dataclass
 from ipaddress import IPv6Address
+from typing import NamedTuple
 
-from wgmap.identifiers import PeerId
+from wgmap.identifiers import NO_PEER_ID, PeerId
 from wgmap.protocol import checks
 from wgmap.protocol.checks import NO_STAMP, PAGE_PEERS, Check
 from wgmap.protocol.timing import ANSWER_TIMEOUT_S
@@ -46,6 +48,13 @@ class _Page:
     attempt: int  # from 1
 
 
+class _Cursor(NamedTuple):
+    """The end of the answered pages of a check, and the run of the responder that has them."""
+
+    after: PeerId = NO_PEER_ID
+    incarnation: bytes | None = None
+
+
 class Checks:
     """The schedule of checks, and their answers."""
 
@@ -55,10 +64,9 @@ class Checks:
         self._servers = servers
         self._registration = registration
         self._held_peers: Collection[PeerId] = ()
-        self._round_s = context.settings.renew_s * context.rng.uniform(0.8, 1.0)
+        self._interval_s = context.settings.renew_s * context.rng.uniform(0.8, 1.0)
         self._turn = context.rng.getrandbits(16)
-        # By server, while its check is incomplete: the peers of the unanswered pages.
-        self._remaining: dict[Server, deque[tuple[PeerId, ...]]] = {}
+        self._cursors: dict[Server, _Cursor] = {}  # while a check has further pages
         self._pending: dict[Server, _Page] = {}
 
     def start(self, now: float, held_peers: Collection[PeerId]) -> None:
@@ -70,27 +78,21 @@ class Checks:
         """Check at the next server, unless it is unresponsive, or still gets its pages."""
         self._timers.call_at(now + self._turn_s(), self.turn)
         servers = self._servers.all
-        self._remaining = {
-            each: self._remaining[each] for each in servers if each in self._remaining
-        }
+        self._cursors = {each: self._cursors[each] for each in servers if each in self._cursors}
         self._turn += 1
         server = servers[self._turn % len(servers)]
-        if server.unresponsive or self._is_running(server):
-            return
-        if len(self._remaining.get(server, ())) > 1:
+        if not (server.unresponsive or self._is_running(server)):
             self._send_page(now, server)
-        else:  # The list of an unanswered check is outdated by now.
-            self.check(now, server)
 
     def _turn_s(self) -> float:
-        return self._round_s / len(self._servers.all)
+        return self._interval_s / len(self._servers.all)
 
     def _is_running(self, server: Server) -> bool:
         return server in self._pending or self._timers.is_set(self._send_page, server)
 
     def check(self, now: float, server: Server) -> None:
         """Check at a server now, from the first page."""
-        self._remaining.pop(server, None)
+        self._cursors.pop(server, None)
         self._timers.cancel(self._send_page, server)
         self._send_page(now, server)
 
@@ -107,14 +109,13 @@ class Checks:
     def _send_page(self, now: float, server: Server, attempt: int = 1) -> None:
         if server not in self._servers.all:
             return
-        if server not in self._remaining:
-            self._remaining[server] = _pages_of(tuple(self._held_peers))
-        pages = self._remaining[server]
-        is_last = len(pages) == 1
+        after = self._cursors.get(server, _Cursor()).after
+        peers = heapq.nsmallest(PAGE_PEERS + 1, filter(after.__lt__, self._held_peers))
+        is_last = len(peers) <= PAGE_PEERS
         nonce = self._context.rng.getrandbits(SEQUENCE_BITS)
         registration = self._registration.stamp_to_renew(now) if is_last else NO_STAMP
         token = self._servers.token_for(server).encode()
-        check = Check(nonce, token, pages[0], is_last, registration)
+        check = Check(nonce, token, tuple(peers[:PAGE_PEERS]), is_last, registration)
         self._pending[server] = _Page(check, now, attempt)
         self._context.counters["check_sent"] += 1
         self._servers.send(server, checks.encode(check), since=None)
@@ -129,6 +130,8 @@ class Checks:
             self._servers.ping(now, server)
         if page.attempt < ATTEMPTS and not server.unresponsive:
             self._send_page(now, server, page.attempt + 1)
+        elif page.check.is_last_page:  # The server may have got it, and then expects all pages.
+            self._cursors.pop(server, None)
 
     def on_answer(self, now: float, source: IPv6Address, data: bytes) -> None:
         """Process a map server's answer to a check."""
@@ -145,27 +148,22 @@ class Checks:
         # As in a lookup, a very late answer has no authority: its server may have been paused.
         is_complete = len(answer.stamps) == len(page.check.peers)
         if not (answer.is_authoritative and is_complete) or now - page.asked_at > ANSWER_TIMEOUT_S:
+            self._cursors.pop(server, None)
             return
-        is_restarted = self._servers.on_incarnation(server, answer.incarnation)
+        self._servers.on_incarnation(server, answer.incarnation)
         if page.check.registration:
             self._registration.on_checked(
                 now, page.check.registration, is_renewed=answer.is_renewed
             )
         stamps = dict(zip(page.check.peers, answer.stamps, strict=True))
         self._context.events.append(Checked(server, page.asked_at, stamps, answer.servers))
-        self._continue(server, page.asked_at + PAGE_INTERVAL_S, is_restarted=is_restarted)
+        self._continue(server, page, answer.incarnation)
 
-    def _continue(self, server: Server, at: float, *, is_restarted: bool) -> None:
-        """Schedule the next page. A server that has restarted meanwhile lacks the earlier ones."""
-        pages = self._remaining[server]
-        pages.popleft()
-        if pages:
-            self._timers.call_at(at, self._send_page, server)
-        if not pages or is_restarted:
-            del self._remaining[server]
-
-
-def _pages_of(peers: tuple[PeerId, ...]) -> deque[tuple[PeerId, ...]]:
-    """Divide a list of peers into pages, of which there is at least one."""
-    starts = range(0, len(peers) or 1, PAGE_PEERS)
-    return deque(peers[start : start + PAGE_PEERS] for start in starts)
+    def _continue(self, server: Server, page: _Page, incarnation: bytes) -> None:
+        """Schedule the next page, or the first one if the server has restarted and lacks it."""
+        cursor = self._cursors.pop(server, _Cursor())
+        if cursor.incarnation in {None, incarnation}:
+            if page.check.is_last_page:
+                return
+            self._cursors[server] = _Cursor(page.check.peers[-1], incarnation)
+        self._timers.call_at(page.asked_at + PAGE_INTERVAL_S, self._send_page, server)

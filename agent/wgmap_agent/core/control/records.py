@@ -55,8 +55,14 @@ class Stamp(NamedTuple):
 
     value: bytes
     view: object  # ``RecordReader.view_of`` the mapping, when it was read
-    # None if some records were rejected or missing. A check must not confirm such a mapping.
-    mapping: Mapping | None
+    mapping: Mapping
+    is_whole: bool  # No record was rejected or missing. Otherwise a check must not confirm it.
+
+    def describes(self, held: Mapping) -> bool:
+        """Return whether a tunnel's mapping was made from these records."""
+        stated = self.mapping
+        has_a_version = not stated.prefixes.items().isdisjoint(held.prefixes.items())
+        return has_a_version and (stated.key, stated.confirmed) == (held.key, held.confirmed)
 
 
 @dataclass(slots=True)
@@ -135,7 +141,7 @@ class RecordReader:
         update.mappings.append(mapping)
         if first.stamp:
             is_whole = len(mapping.prefixes) == len(records) and not mapping.is_partial
-            stamp = Stamp(first.stamp, self.view_of(mapping), mapping if is_whole else None)
+            stamp = Stamp(first.stamp, self.view_of(mapping), mapping, is_whole)
             update.stamps[mapping.peer_id] = stamp
 
     def view_of(self, mapping: Mapping) -> object:

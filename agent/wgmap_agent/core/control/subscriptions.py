@@ -78,10 +78,10 @@ class Subscription:
     confirmed_at: float  # by a quorum; initially the time of the ``Bound``
     confirm_by: float  # The mapping is given up then.
     servers: set[Server] = field(default_factory=set)
-    stamp: bytes = NO_STAMP  # of the last message about the peer
+    stamp: bytes = NO_STAMP  # of the last authoritative message that the tunnel has taken
     view: object = None  # as in ``Stamp``
     is_as_stamped: bool = False  # ``mapping`` is just what that message has stated.
-    is_outdated: bool = False  # according to a check, until the next message about the peer
+    is_outdated: bool = False  # according to a check, until the tunnel takes such a message
     cached_at: float = -NEVER  # when it was last added to the known peers
     unconfirmed_count: int = 0  # non-authoritative mappings since the last authoritative one
     # The servers that were asked since the last refresh that added a server, each with the ordinal
@@ -101,6 +101,14 @@ class Subscription:
     def refresh_count(self) -> int:
         """The number of refreshes since the last one that added a server."""
         return max(self.asked.values(), default=0)
+
+    def on_current(self, now: float, expires: float) -> None:
+        """End all doubts about the mapping, which a quorum has stated or confirmed."""
+        self.is_outdated = False
+        if now < expires:
+            self.overdue_at = expires
+            self.trial_began_at = NEVER
+            self.failed_trials = 0
 
     def is_stale(self, now: float) -> bool:
         """Return whether the mapping is unconfirmed, expired or outdated."""
@@ -166,6 +174,12 @@ class Subscriptions:
         the peer has a session.
         """
         subscription = self._by_key.get(mapping.key)
+        if stamp is not None and not stamp.describes(mapping):
+            stamp = None
+        # A tunnel ignores a message with an older Map-Version, and keeps the mapping that it had.
+        is_taken = (
+            bool(stamp) or not subscription or subscription.mapping.confirmed != mapping.confirmed
+        )
         if subscription is None:
             confirmed_at = self._bound.confirmed_at
             confirm_by = min(mapping.expires, self._end_of_rights(mapping.key, confirmed_at))
@@ -182,9 +196,11 @@ class Subscriptions:
         self._unindex(subscription)
         if mapping.peer_id:
             self._by_peer_id[mapping.peer_id] = subscription
-        subscription.stamp = stamp.value if stamp else NO_STAMP
-        subscription.view = stamp.view if stamp else None
-        subscription.is_as_stamped = stamp is not None and stamp.mapping == mapping
+        subscription.is_as_stamped = bool(stamp and stamp.is_whole and stamp.mapping == mapping)
+        if is_taken and mapping.confirmed is not None:
+            subscription.stamp = stamp.value if stamp else NO_STAMP
+            subscription.view = stamp.view if stamp else None
+            subscription.on_current(now, mapping.expires)
         self._schedule(now, server, subscription, mapping)
 
     def _schedule(
@@ -192,24 +208,18 @@ class Subscriptions:
     ) -> None:
         """Give a subscription its new mapping, and schedule the next refresh."""
         subscription.mapping = mapping
-        subscription.is_outdated = False
-        if mapping.confirmed is not None and now < mapping.expires:
-            subscription.overdue_at = mapping.expires
-            subscription.trial_began_at = NEVER
-            subscription.failed_trials = 0
         if server is None or mapping.confirmed is None:
             delay_s = self._on_unconfirmed(subscription)
         else:
             is_new_server = server not in subscription.servers
-            # Not ``now``: a tunnel ignores a message with an older Map-Version. The caller then
-            # passes the mapping that the tunnel already had, which that message has not confirmed.
+            # Not ``now``, because the tunnel may have ignored the message.
             subscription.confirmed_at = mapping.confirmed
             subscription.confirm_by = self._end_of_rights(mapping.key, mapping.confirmed)
             self._on_confirmed(subscription, server)
             # A peer can cause notifications at will. They must not put off a refresh that is
             # needed, so only a subscription that has gained a server or is complete starts anew.
             is_complete = not self._needs_other_server(subscription)
-            if is_new_server or is_complete:
+            if (is_new_server or is_complete) and not subscription.is_outdated:
                 subscription.asked.clear()
                 self._timers.cancel(self._refresh, mapping.key)
             factor: int = 2 ** min(subscription.refresh_count, MAX_DOUBLINGS)
@@ -244,12 +254,14 @@ class Subscriptions:
             mapping = subscription.mapping
             if stamp:
                 subscription.servers.add(checked.server)
-            if mapping.confirmed is None or mapping.confirmed > checked.asked_at:
-                continue  # It is being refreshed anyway, or may be newer than the answer.
+            if mapping.confirmed is not None and mapping.confirmed > checked.asked_at:
+                continue  # It may be newer than the answer.
             if not stamp or stamp != subscription.stamp:
                 # The peer must not keep what it has lost by suppressing the replies about it.
                 subscription.overdue_at = min(subscription.overdue_at, now)
                 outdated.append(mapping.key)
+            elif mapping.confirmed is None:
+                continue  # It is being refreshed anyway.
             elif subscription.view != self._records.view_of(mapping):
                 outdated.append(mapping.key)
             elif subscription.is_as_stamped:
@@ -277,6 +289,7 @@ class Subscriptions:
         subscription = self._by_key[mapping.key]
         if is_up and now >= subscription.cached_at + self._settings.unconfirmed_s / CACHE_RENEWALS:
             self._update_known_peer(now, subscription, extended)
+        subscription.on_current(now, extended.expires)
         self._schedule(now, checked.server, subscription, extended)
         return extended
 

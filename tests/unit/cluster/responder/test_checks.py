@@ -307,6 +307,7 @@ def test_a_check_in_pages_keeps_the_peers_of_all_pages_even_if_the_last_is_repea
     *first_page, last = (f"a{number}" for number in numbers)
     network = Network(*ROWS, *crowd(numbers))
     network.check("a1", "a2")
+    network.now += ROUND_S
     network.check("a1", *first_page, is_last_page=False)
     assert subjects(network) == {2, *numbers[:-1]}
     for _ in range(2):

@@ -4,13 +4,14 @@ from math import inf
 
 import pytest
 
+from sim.agent.test_hosted_idle import spy
 from support.builders.tables import enrolled
 from wgmap.identifiers import PeerNumber, TenantId
 from wgmap_cluster.responder.shares import Quota
 from wgmap_cluster.responder.subscriptions import (
-    CROSSING_S,
     KEPT_S,
     MAX_ROUND_S,
+    MIN_ROUND_S,
     STOPPED_S,
     Subscriptions,
 )
@@ -69,11 +70,29 @@ def test_each_lookup_subscribes_until_the_end_of_the_next_round() -> None:
 def test_the_copies_of_a_check_that_crossed_a_lookup_do_not_end_its_subscription() -> None:
     table = Table()
     table.look_up(100, 10)
-    for now in (100.1, 100.2, 100 + CROSSING_S):
+    for now in (100.1, 100.2, 100 + MIN_ROUND_S, 101 + MIN_ROUND_S):
         table.check(now)
         assert table.held() == {10}
-    table.check(101 + CROSSING_S)
+    table.check(100 + 2 * MIN_ROUND_S)
     assert table.held() == set()
+
+
+def test_a_repeated_last_page_that_differs_ends_no_subscription_of_earlier_pages() -> None:
+    table = Table()
+    table.check(0, 10, 11, 12)
+    table.check(300, 10, is_last=False)
+    table.check(300.1, 11, 12)
+    table.check(301, 11)
+    assert table.held() == {10, 11, 12}
+
+
+def test_a_flood_of_checks_walks_an_agents_subscriptions_once_in_a_round(monkeypatch) -> None:
+    table = Table()
+    table.check(0, *range(1, 200))
+    ends = spy(monkeypatch, table, "_end_round")
+    for now in range(1, int(2 * MIN_ROUND_S)):
+        table.check(now)
+    assert ends.call_count == 1
 
 
 def test_only_the_last_page_ends_subscriptions_and_keeps_those_of_all_pages() -> None:
@@ -88,7 +107,7 @@ def test_only_the_last_page_ends_subscriptions_and_keeps_those_of_all_pages() ->
     assert table.held() == {11}, "the pages of the former check count no more"
 
 
-@pytest.mark.parametrize("interval_s", [0.5, 300])
+@pytest.mark.parametrize("interval_s", [0.5, 60])
 def test_a_repeated_last_page_keeps_the_subscriptions_of_the_earlier_pages(
     interval_s: float,
 ) -> None:
