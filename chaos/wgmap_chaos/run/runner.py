@@ -22,7 +22,6 @@ from wgmap_chaos.lab import interruption
 from wgmap_chaos.lab.errors import StuckError
 from wgmap_chaos.lab.interruption import interruptible
 from wgmap_chaos.lab.lab import Lab
-from wgmap_chaos.run.fleet import Machine
 from wgmap_chaos.run.load import Load
 from wgmap_chaos.run.meter import measure_servers
 from wgmap_chaos.run.rounds import WITHOUT_FAULTS, Rounds
@@ -134,7 +133,7 @@ class Runner:
             responders=settings.responders,
             contacts_per_hour=load.contacts_per_hour,
             moves_per_day=load.moves_per_day,
-            cores=Machine.this().cores,
+            cores=len(os.sched_getaffinity(0)),
         )
         return Run(
             command=self._command,

@@ -157,7 +157,7 @@ def load(name: str, **overrides: float | str) -> Scenario:
     if written.run.upgrade_from:  # Its servers may answer no checks, for which each round waits.
         settings["load"].setdefault("checks", 0.0)
     if written.run.fleet:
-        settings["load"] = fleet.complete(settings["load"], fleet.Machine.this())
+        settings["load"] = fleet.complete(settings["load"])
     try:
         return Scenario.model_validate(settings)
     except ValidationError as error:

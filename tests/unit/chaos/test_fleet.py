@@ -20,36 +20,28 @@ from wgmap_chaos.history.records import CROWD, Late, Op, Record, ServerLoad, Sub
 from wgmap_chaos.lab.topology import Engine
 from wgmap_chaos.report import figures, fleet, ledger, plots, writing
 from wgmap_chaos.run import scenario
-from wgmap_chaos.run.fleet import Machine
 from wgmap_chaos.run.schedule import Schedule
 
 HEALED = 155  # in the first of ``rounds``
 
 
 @pytest.mark.parametrize(
-    ("machine", "options", "hosts", "tenants"),
+    ("options", "hosts", "tenants"),
     [
-        (Machine(1, 2.0), {}, 3_000, 1_000),
-        (Machine(2, 25.0), {}, 3_000, 1_000),
-        (Machine(8, 32.0), {}, 12_000, 4_000),
-        (Machine(8, 4.1), {}, 6_000, 2_000),
-        (Machine(128, 512.0), {}, 18_000, 6_000),
-        (Machine(8, 32.0), {"hosts": 30}, 30, 10),
-        (Machine(2, 25.0), {"tenants": 5_000}, 15_000, 5_000),
-        (Machine(2, 25.0), {"hosts": 50_000, "tenants": 7}, 50_000, 7),
+        ({}, 750, 29),
+        ({"hosts": 3_000}, 3_000, 119),
+        ({"hosts": 50}, 50, 1),
+        ({"tenants": 99}, 2_500, 99),
+        ({"hosts": 50_000, "tenants": 7}, 50_000, 7),
     ],
 )
-def test_the_size_follows_the_machine_unless_it_is_set(
-    machine: Machine,
-    options: dict[str, int],
-    hosts: int,
-    tenants: int,
-    monkeypatch: pytest.MonkeyPatch,
+def test_hosts_and_tenants_follow_each_other_so_that_each_host_can_hold_its_peers(
+    options: dict[str, int], hosts: int, tenants: int
 ) -> None:
-    monkeypatch.setattr(Machine, "this", lambda: machine)
     load = scenario.load("fleet", **options).load
     assert (load.clients, load.tenants) == (hosts, tenants)
-    assert (load.contacts_per_hour, load.moves_per_day) == (30, 2)
+    assert load.clients // (load.tenants + 1) > load.peers
+    assert (load.peers, load.contacts_per_hour, load.moves_per_day) == (20, 20, 2)
     assert scenario.load("default").load == scenario.LoadSection()
 
 
