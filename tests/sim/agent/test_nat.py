@@ -331,7 +331,7 @@ def test_unresponsive_addresses_that_a_peer_registers_get_few_packets(is_neighbo
     lab.run(120)
     datagrams = [datagram for _, sender, datagram in sent if sender is alice]
     lookups = sum(datagram.kind == "ctl.data.request" for datagram in datagrams)
-    limit = 6 * lookups
+    limit = 6 * (lookups - alice.counter("lookup_repeated"))
     packets_to = Counter(datagram.destination.address for datagram in datagrams)
     assert 0 < packets_to[nat_of(liar).address] <= limit <= 150
     if is_neighbour:

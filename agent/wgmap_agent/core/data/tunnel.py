@@ -257,10 +257,14 @@ class Tunnel:
         )
 
     def awaits_peer(self) -> bool:
-        """Return whether a setup, or data, has had no answer at all from the peer."""
+        """Return whether data, or a setup's first attempt, has had no answer at all from the peer.
+
+        Each later attempt has a lookup of its own.
+        """
         if self.phase is Phase.UP:
             return self.heard_at < self.session.unanswered_since != NEVER
-        return self.phase is Phase.PENDING and self.heard_at < self.since
+        is_first = self.phase is Phase.PENDING and not self.handshake.attempts
+        return is_first and self.heard_at < self.since
 
     def is_silent(self, now: float) -> bool:
         """Return whether the tunnel is up, but data has had no reply for ``quiet_s``."""
