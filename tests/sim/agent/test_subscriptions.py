@@ -9,6 +9,7 @@ import pytest
 
 from support.sim.agents.host import Host
 from support.sim.agents.lab import Lab, start_lab
+from wgmap_agent.core.control.checks import Checks
 from wgmap_agent.core.settings import Settings
 
 pytestmark = pytest.mark.pairwise
@@ -118,9 +119,10 @@ def test_a_peer_is_removed_if_servers_with_a_quorum_do_not_confirm_its_mapping(
 ) -> None:
     lab, alice, bob = start_until_expiry()
     ignore_lookups(lab, bob, monkeypatch)
+    monkeypatch.setattr(Checks, "on_answer", lambda *_: None)  # Its stamp would confirm it too.
     lab.run(60)
     assert bob.data_key in alice.data.peers
-    lab.run(150)
+    lab.run(180)  # Four trials: in the first, an idle host has no sign of a quorum.
     assert bob.data_key not in alice.data.peers
     assert alice.counter("peer_unconfirmed_removed") == 1
 

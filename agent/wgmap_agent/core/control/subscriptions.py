@@ -472,10 +472,12 @@ class Subscriptions:
             self._timers.call_at(now + RETRY_S / 2, self._probe_authority)
 
     def _probe_authority(self, now: float) -> None:
-        """Test for a quorum by a lookup of the server list: an idle host may send no other."""
-        if servers := self._servers.responsive(now):
-            prefix = _prefix_to_refresh(now, self._servers.list)
-            self._lookups.start_refresh(now, prefix, servers[0])
+        """Test for a quorum by a lookup of the server list: an idle host may send no other.
+
+        An unresponsive server is asked too, as suppressed answers make all of them look so.
+        """
+        prefix = _prefix_to_refresh(now, self._servers.list)
+        self._lookups.start_refresh(now, prefix, self._servers.order(now)[0])
 
     def _candidates(self, now: float, subscription: Subscription) -> list[Server]:
         """Return the servers at which a mapping should be looked up again, the best first."""
