@@ -20,8 +20,8 @@ from support.sim.agents.network import Datagram
 from support.sim.agents.wireguard import Message
 from wgmap.lisp import codec
 from wgmap.lisp.messages import MapRequest
+from wgmap_agent.core.control.checks import Checks
 from wgmap_agent.core.control.retries import RetrySchedule
-from wgmap_agent.core.control.subscriptions import Subscriptions
 from wgmap_agent.core.nonces import Purpose, purpose_of
 from wgmap_agent.core.prefixes import is_inside
 from wgmap_chaos.crowd.events import Acknowledgement, Answer, number_in
@@ -37,7 +37,7 @@ MIN_COUNT = 2 * HOSTS  # Chance alone would make smaller counts differ by more.
 KINDS = {
     codec.TYPE_MAP_REGISTER: "registrations",
     codec.TYPE_MAP_NOTIFY_ACK: "acknowledgements",
-    15: "reports",
+    15: "checks and reports",
 }
 
 
@@ -191,18 +191,10 @@ def test_simulated_hosts_send_what_agents_send_while_a_server_dies_and_returns()
 
 
 @pytest.mark.slow
-def test_the_comparison_notices_hosts_that_do_not_subscribe_again(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_the_comparison_notices_hosts_that_send_no_checks(monkeypatch: pytest.MonkeyPatch) -> None:
     story_of_agents()  # The change below must not reach the agents.
-    notify = Subscriptions.on_servers_changed
-
-    def ignore_losses(self: Subscriptions, now: float, lost: object = None) -> None:
-        if lost is None:
-            notify(self, now)
-
-    monkeypatch.setattr(Subscriptions, "on_servers_changed", ignore_losses)
-    assert ("just dead", "ms2", "all") in differences()
+    monkeypatch.setattr(Checks, "turn", lambda *_: None)
+    assert ("alive", "all", "checks and reports") in differences()
 
 
 @pytest.mark.slow
@@ -232,9 +224,9 @@ def test_a_host_is_not_subscribed_until_it_has_replaced_the_servers_that_restart
     former = alice.incarnations
     assert (alice.active_peers, bob.active_peers) == (1, 1)
     assert alice.is_subscribed_at(former)
-    for server in lab.servers[:2]:
+    for server in lab.servers:
         server.restart()
-    lab.wait_until(lambda: len(set(bob.incarnations.values()) - set(former.values())) == 2, 5.0)
+    lab.wait_until(lambda: set(bob.incarnations.values()).isdisjoint(former.values()), 5.0)
     live = bob.incarnations
     assert not alice.is_subscribed_at(live)
     lab.wait_until(lambda: alice.is_subscribed_at(live) and bob.is_subscribed_at(live), 30.0)

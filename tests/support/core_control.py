@@ -3,7 +3,7 @@
 import ipaddress
 import random
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from dataclasses import replace
 from ipaddress import IPv6Address
 from typing import NamedTuple, TypeAlias
@@ -29,7 +29,7 @@ from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_agent.core.agent import Agent
 from wgmap_agent.core.context import Context
 from wgmap_agent.core.control.lookups import LookupFinished
-from wgmap_agent.core.control.retries import RetrySchedule
+from wgmap_agent.core.control.retries import MAX_BACKOFF_FACTOR, RetrySchedule
 from wgmap_agent.core.control.servers import Server
 from wgmap_agent.core.control.subscriptions import MappingExpired
 from wgmap_agent.core.events import CoreEvent
@@ -43,6 +43,7 @@ HIGH_KEY = PublicKey(b"z" * 32)
 _SECRET = PrivateKey.generate()  # Only messages to peers would need the one of OWN_KEY.
 UNDERLAY = (ipaddress.ip_address("192.0.2.11"),)
 SCHEDULE_RTT_S = 0.05  # of the servers of ``schedule_for``
+MAX_RETRY_WAIT_S = 1.1 * MAX_BACKOFF_FACTOR * Settings().lookup_retry_s  # with the jitter
 EPOCH = 1_700_000_000.0
 # The two highest bits of a nonce encode its purpose: a contact, or a revalidation.
 CONTACT = 0b11 << 62
@@ -211,6 +212,17 @@ class Control:
         ]
         self.context.replies.datagrams.clear()
         return [Sent(self._server_names[to], codec.decode(data)) for to, data in datagrams]
+
+    def answer_checks(self, now: float, names: Container[str]) -> int:
+        """Answer the checks to the named servers without a lease; return the count of all."""
+        datagrams = self.context.replies.datagrams
+        sent = [(to, data) for to, data in datagrams if data.startswith(checks.MESSAGE)]
+        for to, data in sent:
+            datagrams.remove((to, data))
+            if self._server_names[to] in names:
+                answer = checks.CheckAnswer(checks.decode_check(data).nonce)
+                self._agent.on_server_message(now, to, checks.encode(answer))
+        return len(sent)
 
     def requests(self, prefix: IPNetwork | None = TARGET) -> list[tuple[str, MapRequest]]:
         """Clear the sent messages, and return the Map-Requests for a prefix (None: for any)."""

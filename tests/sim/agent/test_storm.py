@@ -58,4 +58,4 @@ def test_a_lost_server_and_its_return_cause_no_message_storm() -> None:
     assert lab.is_registered()
     for host in lab.hosts:
         silences = [server.last_response_s for server in host.status().servers]
-        assert all(seconds is not None and seconds <= PHASE_S for seconds in silences)
+        assert all(seconds is not None and seconds <= lab.settings.renew_s for seconds in silences)

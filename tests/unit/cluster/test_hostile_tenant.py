@@ -198,12 +198,14 @@ def test_the_consent_to_a_move_lasts_until_the_host_has_arrived(driver: Driver) 
 
 
 def test_many_subscribers_evict_no_subscription_of_another_tenant() -> None:
-    subscriptions = Subscriptions[int](Quota(100, 25))
-    subscriptions.add(1, PeerNumber(2), 0.0, 60.0, VICTIM)
-    for agent in range(10, 1000):
-        subscriptions.add(3, PeerNumber(agent), 0.0, 60.0, HOSTILE)
-    assert subscriptions.subscribers(1, 0.0) == [2]
-    assert len(subscriptions.subscribers(3, 0.0)) == 25
+    subscriptions = Subscriptions(Quota(100, 25))
+    victim = tables.enrolled("a2", tenant=VICTIM)
+    hostile = tables.enrolled("a3", tenant=HOSTILE)
+    subscriptions.add(PeerNumber(1), victim, 0, 0.0)
+    for number in range(10, 1000):
+        subscriptions.add(PeerNumber(3), replace(hostile, number=PeerNumber(number)), 0, 0.0)
+    assert subscriptions.agents_of(PeerNumber(1)) == {victim.number}
+    assert len(subscriptions.agents_of(PeerNumber(3))) == 25
 
 
 def crowd(size: int) -> tuple[tables.Network, list[str], str]:

@@ -5,6 +5,7 @@ from math import inf
 
 from support.sim.agents.host import OVERLAY, Host
 from support.sim.agents.signing import Signing
+from support.sim.agents.wireguard import Peer
 from wgmap.addresses import host_prefix
 from wgmap_agent.core.prefixes import is_covered
 from wgmap_agent.core.types import Status
@@ -70,12 +71,16 @@ class Invariants:
         if host.is_tampered_with:
             return
         for peer in host.data.peers.values():
-            if not host.kernel.up_prefixes.isdisjoint(peer.allowed_ips):
+            if _is_up(host, peer):
                 has_session = peer.established_at > -inf
                 assert has_session, f"{host} is up without a session{host.world.format_log()}"
                 assert peer.current not in self._reset_sessions, (
                     f"{host} is up with a session that its peer has reset{host.world.format_log()}"
                 )
+
+
+def _is_up(host: Host, peer: Peer) -> bool:
+    return not host.kernel.up_prefixes.isdisjoint(peer.allowed_ips)
 
 
 def _check_status(host: Host, status: Status) -> None:
@@ -91,7 +96,9 @@ def _check_status(host: Host, status: Status) -> None:
     for peer in status.peers:
         if peer.state == "pending":  # In the middle of a reset, the interface lacks the peer.
             configured.setdefault(peer.key, set(peer.eids))
-    if configured == reported:
+    # A write for another reason may have restored a removed peer, but not its session.
+    up_peers = (peer for peer in host.data.peers.values() if _is_up(host, peer))
+    if configured == reported and all(peer.established_at > -inf for peer in up_peers):
         host.is_tampered_with = False
     assert configured == reported or host.is_tampered_with, "the device differs from the status"
     assert all(reported.values()), "a peer has no prefix"

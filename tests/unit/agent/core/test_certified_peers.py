@@ -26,6 +26,7 @@ from support.stand_in import StandIn
 from wgmap.addresses import Endpoint, relay_prefix
 from wgmap.lisp import codec
 from wgmap.lisp.messages import MapNotify, MapRegister, MapReply, MapRequest, Record
+from wgmap.protocol import checks
 from wgmap.protocol.trust import RejectionReason, Trust
 from wgmap.wg.interface import InterfaceState, PeerState
 from wgmap.wg.keys import PrivateKey, PublicKey
@@ -110,7 +111,7 @@ class Victim:
         early = [seal() for _, seal in replies.early]
         self.delivered += replies.deliver
         for _, data in replies.datagrams:
-            message = codec.decode(data)
+            message = None if data.startswith(checks.MESSAGE) else codec.decode(data)
             if isinstance(message, MapRequest) and message.records[0].eid == TRUTH.eid:
                 self.asked = message.nonce
         for change in self.agent.take_effects(self.now).changes:

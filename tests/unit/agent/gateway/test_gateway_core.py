@@ -13,7 +13,7 @@ from support.builders import gateway_server
 from support.builders.gateway_server import GROUP, GatewayServer
 from support.builders.proofs import OTHER_SIGNER, certify, renew, trust_of
 from support.builders.state_machine import prefix
-from support.core_control import SCHEDULE_RTT_S, schedule_for
+from support.core_control import MAX_RETRY_WAIT_S, SCHEDULE_RTT_S, schedule_for
 from wgmap.addresses import Endpoint
 from wgmap.protocol import devices as protocol
 from wgmap.protocol import parts
@@ -464,7 +464,7 @@ def test_devices_stay_connected_in_a_server_outage_and_a_missed_revocation_appli
     assert world.holder.answered == [HOME] * 4
     assert world.holder.expiries == 0
     world.dead = {SERVERS[0]}
-    world.run(1.5)
+    world.run(MAX_RETRY_WAIT_S + 0.5)
     assert not world.holder.peers
 
 

@@ -6,6 +6,7 @@ from ipaddress import ip_address, ip_network
 import pytest
 
 from support.builders.gateway_server import GROUP, GatewayServer, device, host
+from support.core_control import MAX_RETRY_WAIT_S
 from wgmap.addresses import IPAddress
 from wgmap.protocol.devices import Hinted, SiteEndpoint
 from wgmap_agent.core.grant_memory import chain_bytes
@@ -145,7 +146,7 @@ def test_without_servers_known_pairs_stay_and_no_new_one_is_allowed(
     monkeypatch.setattr(gateway, "on_changes", lambda *_: None)
     gateway.server.allow("*", "*", "tcp/22")
     gateway.server.is_up = True
-    gateway.run(1)
+    gateway.run(MAX_RETRY_WAIT_S)
     assert gateway.kernel == {pair(PHONE, HOST): "tcp/22"}
     assert gateway.sent == []
 

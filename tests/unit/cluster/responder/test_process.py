@@ -170,7 +170,7 @@ async def test_the_responder_answers_notifies_registers_and_survives_the_death_o
         reply = await first.ask("10.66.2.1/32")
         assert reply.records[0].authoritative
         assert reply.records[0].locators[0].key == key("a2")
-        await _pushed_until_acknowledged(second)
+        await _notified(second)
 
         await _registered(rig, first)
         await _refreshed(rig, first)
@@ -197,13 +197,12 @@ async def _announced(agent: Agent) -> None:
     agent.send(encode(MapNotifyAck(notify.nonce, (), xtr=notify.xtr)))
 
 
-async def _pushed_until_acknowledged(agent: Agent) -> None:
-    first = decode(await agent.receive())
-    second = decode(await agent.receive())
-    assert isinstance(first, MapNotify)
-    assert first == second
-    assert first.records[0].locators[0].key == key("a1")
-    agent.send(encode(MapNotifyAck(first.nonce, first.records)))
+async def _notified(agent: Agent) -> None:
+    notify = decode(await agent.receive())
+    assert isinstance(notify, MapNotify)
+    assert notify.records[0].locators[0].key == key("a1")
+    if notify.want_ack:
+        agent.send(encode(MapNotifyAck(notify.nonce, notify.records)))
 
 
 async def _registered(rig: Rig, agent: Agent) -> None:

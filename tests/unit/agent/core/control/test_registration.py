@@ -100,7 +100,7 @@ def test_an_unanswered_map_register_goes_to_the_next_server_soon_and_then_backs_
     assert set(asked[:3]) == {info.name for info in SERVERS}
     assert times[1] <= 0.1
     assert 0.25 < times[2] - times[1] < 0.6
-    assert 6 <= len(times) <= 13
+    assert 6 <= len(times) <= 17  # The jitter may halve each wait.
 
 
 def test_without_an_address_the_old_mapping_stays() -> None:

@@ -1,5 +1,6 @@
 """The agent's view of the map servers: their list, liveness, and order of preference."""
 
+from collections import Counter
 from dataclasses import replace
 from ipaddress import IPv6Address, ip_address
 
@@ -137,7 +138,6 @@ def test_a_reply_delayed_by_a_handshake_restart_or_retransmission_is_no_rtt_samp
     for nonce, took in ((1, 0.3), (2, 2.0), (3, 0.04)):  # a handshake, its restart, the way
         now = 10.0 * nonce
         control.servers.ask(now, one, bytes(24), nonce)
-        control.on_timer(now + took)
         control.receive(now + took, "ms1", MapReply(nonce, ()))
     assert one.rtt == pytest.approx(0.04)
     control.servers.ask(50.0, one, bytes(24), 5)
@@ -169,27 +169,29 @@ def test_a_silent_control_tunnel_is_reset_after_one_second_and_then_with_backoff
     assert all(15 < count < 30 for count in resets(control).values())
 
 
-def idle(control: Control, start: int, end: int, alive: set[str]) -> int:
-    """Let time pass while WireGuard works on all servers; return the number of requests."""
-    count = 0
+def idle(control: Control, start: int, end: int, alive: set[str]) -> Counter[str]:
+    """Let time pass while WireGuard works on all servers; count the pings and the checks."""
+    counts = Counter[str]()
     for at in range(start, end):
         control.servers.on_interface_dump(at, handshakes(at // 20 * 20, *SERVERS))
         for name, message in control.sent():
-            count += isinstance(message, MapRequest)
+            counts["pings"] += isinstance(message, MapRequest)
             if name in alive and isinstance(message, MapRequest):
                 control.receive(at, name, MapReply(message.nonce, ()))
         control.on_timer(at)
-    return count
+        counts["checks"] += control.answer_checks(at, alive)
+    return counts
 
 
 def test_a_dead_server_whose_wireguard_still_runs_is_unresponsive_until_it_answers() -> None:
     control = quiet()
     control.measured()
+    control.subscriptions.start(1.0)
     idle(control, 1, 600, {"ms1", "ms2"})
     assert [control.server(one.name).unresponsive for one in SERVERS] == [False, False, True]
     assert (control.servers.status(600.0)[2].last_response_s or 0) > 590
-    idle(control, 600, 601, {"ms1", "ms2", "ms3"})
-    assert len(control.servers.responsive(601.0)) == 3
+    idle(control, 600, 640, {"ms1", "ms2", "ms3"})
+    assert len(control.servers.responsive(640.0)) == 3
 
 
 def test_a_server_that_ignores_a_trace_is_tested_for_liveness() -> None:
@@ -207,11 +209,14 @@ def test_a_server_that_ignores_a_trace_is_tested_for_liveness() -> None:
     assert [server.unresponsive for server in control.servers.all] == [False, False, True]
 
 
-def test_an_idle_agent_seldom_pings_each_server_and_resets_no_control_tunnel() -> None:
+def test_an_idle_agent_only_checks_at_each_server_and_resets_no_control_tunnel() -> None:
     control = quiet()
     control.measured()
     control.sent()
-    assert 3 * 5 <= idle(control, 1, 1000, {"ms1", "ms2", "ms3"}) <= 3 * 8
+    control.subscriptions.start(1.0)
+    counts = idle(control, 1, 1000, {"ms1", "ms2", "ms3"})
+    assert counts["pings"] == 0
+    assert 3 * 3 <= counts["checks"] <= 3 * 5
     assert set(resets(control).values()) == {0}
 
 

@@ -1,4 +1,7 @@
-"""Subscriptions: which mappings are refreshed, when, and at which server."""
+"""Subscriptions: which mappings are refreshed, when, and at which server.
+
+The agent is a router, so it subscribes at a second server without waiting for a check.
+"""
 
 import cProfile
 from dataclasses import replace
@@ -8,7 +11,18 @@ from typing import NamedTuple
 
 import pytest
 
-from support.core_control import IDENTITY, LOW_KEY, TARGET, Control, locator, mark, net, record
+from support.core_control import (
+    IDENTITY,
+    LOW_KEY,
+    SERVERS,
+    TARGET,
+    Control,
+    id_of,
+    locator,
+    mark,
+    net,
+    record,
+)
 from wgmap.addresses import IPNetwork
 from wgmap.lisp.messages import MapNotify, MapReply, Record
 from wgmap.wg.keys import PublicKey
@@ -46,6 +60,7 @@ def run_refreshes(control: Control, until: float, peers: list[Mapping]) -> list[
     refreshes = []
     while (now := control.deadline()) <= until:
         control.on_timer(now)
+        control.answer_checks(now, {info.name for info in SERVERS})
         for name, request in control.requests(None):
             prefix = request.records[0].eid.prefix
             refreshes.append(Refresh(now, name, prefix))
@@ -106,21 +121,19 @@ def test_a_change_of_the_servers_does_not_postpone_a_mapping_refresh() -> None:
     assert len(run_refreshes(control, 2.25, [PEER])) == 1
 
 
-def test_a_move_renews_both_subscriptions_of_a_peer_with_a_session() -> None:
-    idle_peer = numbered_peer(7)
-    control = subscribed([PEER, idle_peer], "ms1", "ms2")
-    control.subscriptions.void(10.0, [PEER.key])
-    first, second = run_refreshes(control, 1000.0, [PEER, idle_peer])
-    assert first.prefix == second.prefix == TARGET
-    assert first.server != second.server
-    assert first.at < 10.01
-    assert control.subscriptions.count_peers(2) == 2
+def test_a_move_causes_a_check_at_each_server_and_no_lookup() -> None:
+    control = subscribed([replace(PEER, peer_id=id_of(LOW_KEY))], "ms1", "ms2")
+    assert run_refreshes(control, 10.0, [PEER]) == []
+    control.subscriptions.on_move(10.0)
+    control.run(10.0, 10.01)
+    assert control.answer_checks(10.01, ()) == len(SERVERS)
+    assert control.requests(None) == []
 
 
-def test_the_refreshes_after_a_move_are_paced() -> None:
+def test_the_refreshes_of_outdated_mappings_are_paced() -> None:
     peers = [numbered_peer(number) for number in range(50)]
     control = subscribed(peers, "ms1", "ms2")
-    control.subscriptions.void(10.0, [peer.key for peer in peers])
+    control.subscriptions.refresh(10.0, [peer.key for peer in peers])
     times = [refresh.at for refresh in run_refreshes(control, 11.0, peers)]
     assert [later - earlier for earlier, later in pairwise(times)] == pytest.approx([0.01] * 49)
 
@@ -128,7 +141,7 @@ def test_the_refreshes_after_a_move_are_paced() -> None:
 def test_a_mapping_is_refreshed_at_the_end_of_its_ttl() -> None:
     control = subscribed([PEER], "ms1")
     refreshes = run_refreshes(control, 3700.0, [PEER])
-    assert len(refreshes) == 3
+    assert len(refreshes) == 2
     assert refreshes[1].at == pytest.approx(3600.0, abs=5)
 
 
@@ -155,6 +168,7 @@ def test_refreshes_look_up_the_prefixes_of_a_peer_round_robin() -> None:
     asked = set()
     while (now := control.deadline()) < 100.0:
         control.on_timer(now)
+        control.answer_checks(now, {info.name for info in SERVERS})
         for name, request in control.requests(None):
             eid = request.records[0].eid
             asked.add(eid.prefix)
@@ -182,6 +196,7 @@ def calls_after_two_servers_fail(peer_count: int) -> int:
             now = 2.0 + tick / 10
             answered = len(refreshed)
             control.on_timer(now)
+            control.answer_checks(now, {"ms3"})
             for peer in refreshed[answered:]:
                 control.subscriptions.subscribe(now, control.server("ms3"), peer)
     assert len(refreshed) == peer_count
