@@ -50,7 +50,7 @@ class Return(NamedTuple):
 
 
 class Traffic(NamedTuple):
-    """What agents with peers have sent to their server."""
+    """The messages that agents with peers have sent to their server."""
 
     per_s: dict[str, float]  # messages, by kind
     peers: float  # of the average agent

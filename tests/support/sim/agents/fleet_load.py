@@ -125,7 +125,9 @@ class BusyLab(Lab):
         self.after(pause_s, self._meet_strangers, host)
 
     def _watch(self, number: int, server: Responder) -> None:
-        serve, receive, send = server.on_lisp, server.receive, server.send_udp
+        serve = server.on_lisp
+        receive = server.receive
+        send = server.send_udp
 
         def note(kind: str, amount: int = 1) -> None:
             self._events.append(Event(self.now, number, kind, amount))
