@@ -60,7 +60,7 @@ def places_with(lab: Lab, secret: bytes) -> list[str]:
 
 
 @pytest.mark.parametrize("delay_ms", [20, *slow(0)])
-async def test_a_tunnel_gets_a_secret_key_that_a_restart_keeps_and_a_rotation_renews(
+async def test_a_tunnel_gets_a_secret_key_that_a_restart_and_a_rotation_renew(
     lab: Lab, delay_ms: int
 ) -> None:
     source, target = lab.file.agents
@@ -69,7 +69,10 @@ async def test_a_tunnel_gets_a_secret_key_that_a_restart_keeps_and_a_rotation_re
 
         restart(lab, [source.name, target.name])
         assert lab.ping(source, target) is not None
-        assert wait_for_tunnel(source, target, "hybrid") == first_key
+        for agent in (source, target):
+            wait_for_exchanges(lab, agent, 1)
+            assert not lab.agent_status(agent)["counters"].get("tunnel_setup_started")
+        renewed_key = wait_for_tunnel(source, target, "hybrid")
 
         ends = Namespace(source.netns), Namespace(target.netns)
         async with flow(*ends, str(target.eids[0])) as record:
@@ -81,9 +84,9 @@ async def test_a_tunnel_gets_a_secret_key_that_a_restart_keeps_and_a_rotation_re
             second_key = await asyncio.to_thread(wait_for_tunnel, source, target, "hybrid")
             await nat_paths.steady(record)
         assert record.lost == []
-        assert second_key != first_key
+        assert first_key != renewed_key != second_key
 
-    for key in (first_key, second_key):
+    for key in (first_key, renewed_key, second_key):
         assert key is not None
         assert places_with(lab, key.secret) == []
     assert places_with(lab, preshared_keys.read(source).public_key), "a leak would be found"
