@@ -26,7 +26,7 @@ OPTIONS = "--servers=1", "--responders=3", "--agents=0", "--hosts=4"
 OFFICE = "10.1.0.1"
 SHOP = "10.1.0.2"
 MOVED_SHOP = "10.1.7.7"
-LOOKUPS = "wgmap_server_responder_lookup_received_total"
+CHECKS = "wgmap_server_responder_check_received_total"
 
 
 @pytest.fixture
@@ -89,14 +89,14 @@ def test_each_responder_serves_its_tenants_and_restarts_alone(isp: Lab) -> None:
     probe = Probe(isp.directory / "metrics.sock")
     wait_until(lambda: probe.value("wgmap_server_responders") == 3, "all responders report")
     wait_until(lambda: probe.value("wgmap_server_responder_table_peers") == 4, "peers count once")
-    lookups = probe.value(LOOKUPS)
+    checks = probe.value(CHECKS)
 
     before = isp.processes(server)
     old_pid = before.pop("responder-1")
     assert old_pid is not None
     kill(old_pid)
     wait_until(lambda: isp.role_pid(server, "responder-1") not in (None, old_pid), "it restarts")
-    wait_until(lambda: probe.well() and probe.value(LOOKUPS) > lookups, "it goes on counting")
+    wait_until(lambda: probe.well() and probe.value(CHECKS) > checks, "it goes on counting")
     isp.wait_until_healthy()
     assert before.items() <= isp.processes(server).items()
     assert probe.value("process_resident_memory_bytes", process="responder-2")
