@@ -71,7 +71,9 @@ async def test_a_replica_serves_the_registration_lookup_and_revocation_of_a_peer
     revoking = asyncio.create_task(ask(replica, "POST", "peers/a1/revoke"))
     await client.until(lambda: client.state.revocations)
     assert not revoking.done(), "no responder has confirmed it yet"
-    client.link.send(ResponderNote({"index": client.index}))
+    while not revoking.done():  # The admin may wait for a later entry than the client has yet.
+        client.link.send(ResponderNote({"index": client.index}))
+        await asyncio.wait([revoking], timeout=0.05)
     assert (await revoking)["unconfirmed"] == []
     assert prefixes(client) == []
     assert not kept_by_replicas(client.state)
