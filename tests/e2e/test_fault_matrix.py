@@ -46,10 +46,7 @@ EFFECT_TIMEOUT_S = 2.0
 
 
 def separate(lab: Lab, agents: tuple[AgentEntry, AgentEntry], transit_ms: float) -> None:
-    """Make two agents forget each other for good.
-
-    An agent asks a second server one second after the first, which notifies the peer again.
-    """
+    """Make two agents forget each other for good: a pending lookup would notify the peer again."""
 
     def is_idle() -> bool:
         counters = (lab.agent_status(agent)["counters"] for agent in agents)

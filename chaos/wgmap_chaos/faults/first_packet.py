@@ -25,7 +25,7 @@ from wgmap_chaos.lab.inventory import AgentEntry, Inventory
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.topology import DATA_PORT
 
-SERVERS = 3  # each of them is asked, and each sends a notification
+REPEATED_LOSSES = 3  # of a message that is sent again
 _UDP_HEADER_BYTES = 8
 
 
@@ -126,11 +126,13 @@ def _key_messages(pair: Pair, kind: MessageType) -> tuple[Loss, ...]:
 SETUP_FAULTS: Mapping[str, SetupFault] = {
     "none": SetupFault(),
     "the first push is lost": SetupFault(lambda pair: _notifications(pair, 1)),
-    "the first three pushes are lost": SetupFault(lambda pair: _notifications(pair, SERVERS)),
+    "the first three pushes are lost": SetupFault(
+        lambda pair: _notifications(pair, REPEATED_LOSSES)
+    ),
     "the push's acknowledgement is lost": SetupFault(_acks, any_loss=True),
     "the first request to each server is lost": SetupFault(_requests, any_loss=True),
     "the first reply is lost": SetupFault(lambda pair: _replies(pair, 1)),
-    "the first three replies are lost": SetupFault(lambda pair: _replies(pair, SERVERS)),
+    "the first three replies are lost": SetupFault(lambda pair: _replies(pair, REPEATED_LOSSES)),
     "the first key offer is lost": SetupFault(
         lambda pair: _key_messages(pair, MessageType.KEY_OFFER), any_loss=True
     ),
@@ -142,8 +144,8 @@ SETUP_FAULTS: Mapping[str, SetupFault] = {
     "simultaneous setup": SetupFault(simultaneous=True),
     # Without delay, the faster agent has its tunnel before the other one asks, so notifications
     # are sent in only one direction. Chance decides which.
-    "simultaneous setup, the first three pushes are lost": SetupFault(
-        lambda pair: _notifications(pair, SERVERS) + _notifications(pair.reversed(), SERVERS),
+    "simultaneous setup, the first push to each is lost": SetupFault(
+        lambda pair: _notifications(pair, 1) + _notifications(pair.reversed(), 1),
         simultaneous=True,
         any_loss=True,
     ),
