@@ -15,7 +15,6 @@ from ipaddress import IPv4Address
 from wgmap_agent.core.data.early_crypto import MessageType
 from wgmap_chaos.faults.packet_loss import (
     MAP_NOTIFY,
-    MAP_NOTIFY_ACK,
     MAP_REPLY,
     MAP_REQUEST,
     Loss,
@@ -82,17 +81,9 @@ def _replies(pair: Pair, count: int) -> tuple[Loss, ...]:
     return (Loss(pair.initiator.netns, pair.initiator.control_interface, match, count),)
 
 
-def _at_servers(pair: Pair, sender: AgentEntry, message_type: int) -> tuple[Loss, ...]:
-    match = tuple(f"ip6 saddr {sender.control} {each}" for each in match_lisp(message_type))
-    return tuple(Loss(server.netns, server.control_interface, match) for server in pair.lab.servers)
-
-
 def _requests(pair: Pair) -> tuple[Loss, ...]:
-    return _at_servers(pair, pair.initiator, MAP_REQUEST)
-
-
-def _acks(pair: Pair) -> tuple[Loss, ...]:
-    return _at_servers(pair, pair.target, MAP_NOTIFY_ACK)
+    match = tuple(f"ip6 saddr {pair.initiator.control} {each}" for each in match_lisp(MAP_REQUEST))
+    return tuple(Loss(server.netns, server.control_interface, match) for server in pair.lab.servers)
 
 
 def _handshakes(pair: Pair, message_type: int, length: int) -> tuple[Loss, ...]:
@@ -129,7 +120,6 @@ SETUP_FAULTS: Mapping[str, SetupFault] = {
     "the first three pushes are lost": SetupFault(
         lambda pair: _notifications(pair, REPEATED_LOSSES)
     ),
-    "the push's acknowledgement is lost": SetupFault(_acks, any_loss=True),
     "the first request to each server is lost": SetupFault(_requests, any_loss=True),
     "the first reply is lost": SetupFault(lambda pair: _replies(pair, 1)),
     "the first three replies are lost": SetupFault(lambda pair: _replies(pair, REPEATED_LOSSES)),

@@ -18,7 +18,6 @@ ALL_PACKETS = 1 << 20  # as a count: more than a test sends
 MAP_REQUEST = 1  # RFC 9301, section 5.1
 MAP_REPLY = 2
 MAP_NOTIFY = 4
-MAP_NOTIFY_ACK = 5
 _IN_WHOLE = 64  # the bits before a message: the UDP header
 _IN_PART = 240  # also the header of a part
 _MODULUS = 1 << 30  # numgen wraps around here, which no test reaches
