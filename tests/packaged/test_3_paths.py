@@ -1,5 +1,6 @@
 """The kernel's WireGuard carries a user's traffic on every kind of path."""
 
+import time
 import tomllib
 from functools import partial
 from itertools import starmap
@@ -11,12 +12,15 @@ import tomli_w
 from packaged.site import Host, Machine, Site
 from packaged.traffic import connected, lost_during, megabyte_arrives
 from support.waiting import TIMEOUT_S, wait_until
+from wgmap_agent.core.data.protection import LATE_RENEWAL_S
+from wgmap_agent.core.settings import Settings
 from wgmap_agent.host.control_client import request
 
 pytestmark = pytest.mark.netns
 SERVER_CONFIG = Path("/etc/wgmap/server.toml")
 PUBLIC_ADDRESS = "203.0.113.7"
 REKEY_AFTER_TIME_S = 120  # WireGuard's constant
+RENEWED_AFTER_S = LATE_RENEWAL_S + 2 * Settings().poll_s
 
 
 async def test_the_relay_carries_traffic_also_while_the_agent_restarts(site: Site) -> None:
@@ -58,7 +62,10 @@ def peer_value(host: Host, other: Host, column: str) -> str:
 
 
 def wait_for_hybrid_tunnel(site: Site) -> str:
-    """Wait until web1 and web2 report a hybrid tunnel, and return their common preshared key."""
+    """Wait until web1 and web2 report a hybrid tunnel, and return the preshared key it keeps.
+
+    The key of a contact's first packets is replaced soon after the tunnel is up.
+    """
     ends = (site.web1, site.web2), (site.web2, site.web1)
 
     def is_hybrid(host: Host, other: Host) -> bool:
@@ -67,8 +74,16 @@ def wait_for_hybrid_tunnel(site: Site) -> str:
         kinds = [peer["kind"] for peer in status["peers"] if peer["key"] == key]
         return status["settled"] and kinds == ["hybrid"]
 
+    def read_keys() -> set[str]:
+        return {peer_value(host, other, "preshared-keys") for host, other in ends}
+
+    def lasting_keys() -> set[str]:
+        keys = read_keys()
+        time.sleep(RENEWED_AFTER_S)  # Nothing shows that no renewal is due.
+        return keys if keys == read_keys() else set()
+
     wait_until(lambda: all(starmap(is_hybrid, ends)), lambda: f"hybrid: {site.web1.status()}")
-    keys = {peer_value(host, other, "preshared-keys") for host, other in ends}
+    keys = wait_until(lasting_keys, "the key is renewed")
     assert len(keys) == 1
     assert keys != {"(none)"}
     return keys.pop()
