@@ -13,11 +13,10 @@ from wgmap.errors import WgmapError
 from wgmap.net.errors import named_errors
 from wgmap.net.netlink import NETLINK_NETFILTER, Netlink
 from wgmap.net.nftables import closed_chains
-from wgmap.protocol.shared_gateways import SLOTS
+from wgmap.protocol.shared_gateways import LINK_PREFIX, SLOTS
 from wgmap.wg import napi
 from wgmap_agent.config import ControlSection, DataSection, GatewaySection
 from wgmap_agent.host import reach
-from wgmap_agent.shared_gateway.addresses import LINK_PREFIX
 from wgmap_agent.shared_gateway.firewall import unanswered
 from wgmap_agent.shared_gateway.placement import Worker, choose_worker_size
 from wgmap_agent.shared_gateway.supervisor import capacity, status

@@ -11,10 +11,9 @@ A tenant with an end of its own could turn that off.
 from ipaddress import IPv4Address, IPv4Network
 from typing import NamedTuple
 
-from wgmap.protocol.shared_gateways import LINK_NETWORK
+from wgmap.protocol.shared_gateways import LINK_NETWORK, LINK_PREFIX
 
 _ADDRESSES = IPv4Network(LINK_NETWORK)
-LINK_PREFIX = "wgmap-t"  # of the machine's ends; the slot follows
 TENANT_INTERFACE = "eth0"
 _NEW_INTERFACE = "wgmap-new"  # its first name, which must be free on the machine too
 HANDOFF_GROUP = 4342  # the interface group of the operator's interfaces that are handed off

@@ -40,6 +40,7 @@ LAST_PORT = LOW_SLOT_PORTS[-1]
 VERSION_HEADER = "Wgmap-Machine-Version"
 MACHINE_VERSION = 2  # of this contract
 LINK_NETWORK = "198.18.0.0/15"  # of the links between a machine and its tenants
+LINK_PREFIX = "wgmap-t"  # of the names of those links on the machine; the slot follows
 REPORT_INTERVAL_S = SAMPLE_S  # A machine also reports soon after each change.
 SILENCE_S = 120.0  # without a report; then the machine counts as gone
 SIGNED_GROUP = "shared-gateway"  # its name in a signed tenant, where no server chooses names

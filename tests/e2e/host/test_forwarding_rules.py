@@ -10,7 +10,7 @@ import pytest
 from support.connections import source_seen
 from support.netns import netbed
 from support.waiting import wait_until
-from wgmap.protocol.shared_gateways import TenantList
+from wgmap.protocol.shared_gateways import LINK_PREFIX, TenantList
 from wgmap_agent.host import forwarding
 from wgmap_agent.host.firewall import forwarding_guard
 from wgmap_agent.shared_gateway.firewall.machine_table import MachineTable
@@ -50,6 +50,22 @@ def test_a_machine_forwards_between_its_networks_only_if_it_did_before(tmp_path,
             start_machine(machine, tmp_path)
             assert source_seen(uplink.name, machine.name, "192.0.2.1")
             assert bool(source_seen(uplink.name, management.name, "10.9.0.2")) == has_forwarded
+
+
+@pytest.mark.parametrize(("link", "passes"), [(f"{LINK_PREFIX}0", True), ("lan", False)])
+def test_a_routers_guard_leaves_the_links_of_tenants_to_the_shared_gateway(tmp_path, link, passes):
+    with netbed("ft") as bed:
+        host, uplink, inside = map(bed.namespace, ("h", "up", "in"))
+        bed.veth(host, uplink, ["192.0.2.1/24"], ["192.0.2.2/24"], label="u")
+        name, _ = bed.veth(host, inside, ["10.9.0.1/24"], ["10.9.0.2/24"], label="i")
+        host.ip("link", "set", name, "down")
+        host.ip("link", "set", name, "name", link, "up")
+        uplink.ip("route", "add", "default", "via", "192.0.2.1")
+        inside.ip("route", "add", "default", "via", "10.9.0.1")
+        start_router(host, tmp_path)
+        wait_until(lambda: source_seen(inside.name, host.name, "10.9.0.1"), "the link is up")
+        assert bool(source_seen(inside.name, uplink.name, "192.0.2.2")) == passes
+        assert bool(source_seen(uplink.name, inside.name, "10.9.0.2")) == passes
 
 
 @pytest.mark.parametrize("start", [start_router, start_machine])

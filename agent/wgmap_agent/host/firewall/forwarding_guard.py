@@ -7,6 +7,7 @@ reach its LAN. So in each IP version that wgmap has switched on, only wgmap's ow
 from collections.abc import Collection
 
 from wgmap.net.nftables.syntax import base_chain, chain, dynamic_set, interfaces
+from wgmap.protocol.shared_gateways import LINK_PREFIX
 from wgmap_agent.config import AgentConfig
 from wgmap_agent.host.firewall import drops
 from wgmap_agent.host.firewall.chains import FIRST_PRIORITY
@@ -25,7 +26,7 @@ def chains(config: AgentConfig, versions: Collection[int], containers: Collectio
     """Return the chains that forward ``versions`` only from or to a tunnel or a container.
 
     ``containers`` are the bridges of an engine such as Docker. It would have switched forwarding on
-    itself, and has its own rules.
+    itself, and has its own rules. So has a shared gateway on this host, for its tenants' links.
     """
     own = interfaces(config.data.interface, config.gateway.interface, *containers)
     return (
@@ -35,6 +36,8 @@ def chains(config: AgentConfig, versions: Collection[int], containers: Collectio
             "forwarded",
             f"iifname {own} accept",
             f"oifname {own} accept",
+            f'iifname "{LINK_PREFIX}*" accept',
+            f'oifname "{LINK_PREFIX}*" accept',
             *WITHIN_A_BRIDGE,
             drops.NOT_OURS.verdict,
         )

@@ -32,7 +32,7 @@ from wgmap.net.nftables.syntax import (
 )
 from wgmap.net.nftables.text_rules import twinned
 from wgmap.protocol import nat_probe, search
-from wgmap.protocol.shared_gateways import LINK_NETWORK
+from wgmap.protocol.shared_gateways import LINK_NETWORK, LINK_PREFIX
 from wgmap_agent.host.firewall import connections, forwarding_guard
 from wgmap_agent.host.firewall.chains import COOKIE_BURST, COOKIE_HANDSHAKES, FIRST_PRIORITY
 from wgmap_agent.host.firewall.masquerade import EXIT_PORTS
@@ -40,7 +40,6 @@ from wgmap_agent.shared_gateway.addresses import (
     CONTROL_PORT,
     DATA_PORT,
     HANDOFF_GROUP,
-    LINK_PREFIX,
     link_of,
 )
 

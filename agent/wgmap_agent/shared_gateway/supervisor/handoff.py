@@ -35,10 +35,9 @@ from wgmap.config import (
 from wgmap.errors import ConfigError
 from wgmap.identifiers import TenantId
 from wgmap.protocol.assignments import MAX_ROUTES
-from wgmap.protocol.shared_gateways import LINK_NETWORK, ListedTenant
+from wgmap.protocol.shared_gateways import LINK_NETWORK, LINK_PREFIX, ListedTenant
 from wgmap_agent.config import MAX_ROUTED_NETWORKS, RouteField
 from wgmap_agent.core.prefixes import overlaps
-from wgmap_agent.shared_gateway.addresses import LINK_PREFIX
 
 INTERFACE = "handoff"  # in the tenant's namespace
 REFUSED = "refused"  # in place of a digest, if a tenant has an entry that it may not use

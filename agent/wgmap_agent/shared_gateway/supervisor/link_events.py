@@ -13,7 +13,7 @@ from typing import NoReturn
 
 from wgmap.net import netlink
 from wgmap.net.errors import named_errors, suppress_errno
-from wgmap_agent.shared_gateway.addresses import LINK_PREFIX
+from wgmap.protocol.shared_gateways import LINK_PREFIX
 
 PAUSE_S = 0.005  # after each event, because a tenant can change its link's state at will
 _RTMGRP_LINK = 0x1

@@ -2,9 +2,8 @@
 
 from collections.abc import Mapping
 
-from wgmap.protocol.shared_gateways import MAX_PROBLEM, SeatReport
+from wgmap.protocol.shared_gateways import LINK_PREFIX, MAX_PROBLEM, SeatReport
 from wgmap_agent.core.problems import Note
-from wgmap_agent.shared_gateway.addresses import LINK_PREFIX
 from wgmap_agent.shared_gateway.supervisor.core import STARTING, Core, TenantStatus
 from wgmap_agent.shared_gateway.supervisor.status import MachineStatus, TenantRow
 
