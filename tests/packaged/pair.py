@@ -112,7 +112,7 @@ class Pair:
             self._key.encode(),
         )
 
-    def add_tenant(self, name: str, options: str = "") -> None:
+    def add_tenant(self, name: str, *, has_exit: bool) -> None:
         """Add a tenant with a host, and a stock router."""
         slot = len(self.tenants)
         host = Host(f"{name}-host", f"192.0.2.{40 + slot}")
@@ -121,8 +121,11 @@ class Pair:
         device.plug_in()
         pools = "--pool 10.77.0.0/24 --device-pool 10.77.128.0/18"
         overlay = " ".join(f"--overlay {each}" for each in ("10.77.0.0/16", *LANS))
-        self.site.wgmap(f"tenant add {name} {overlay} {pools} {options}")
+        option = "--gateway-exit" if has_exit else ""
+        self.site.wgmap(f"tenant add {name} {overlay} {pools} {option}")
         text = self.site.wgmap(f"device add box --tenant {name} --route {LANS[0]} --tag branch")
+        if has_exit:
+            self.site.wgmap(f"peer set box --tenant {name} --exit")
         host.join(self.site.wgmap(f"invite shop --tenant {name}"))
         file = Path(f"/run/{name}.conf")
         file.write_text(text.replace("AllowedIPs = ", f"AllowedIPs = {PUBLIC}/32, "))

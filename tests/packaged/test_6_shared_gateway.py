@@ -49,9 +49,9 @@ FLOOD_PACKETS = 10_000
 def pair(installed_site: Site) -> Pair:
     pair = Pair(installed_site)
     pair.install()
-    pair.add_tenant("acme", "--gateway-exit")
-    pair.add_tenant("bolt", "--gateway-exit")
-    pair.add_tenant("cove")
+    pair.add_tenant("acme", has_exit=True)
+    pair.add_tenant("bolt", has_exit=True)
+    pair.add_tenant("cove", has_exit=False)
     pair.wait_until_served()
     for tenant in pair.tenants:
         tenant.wait_until_connected()
