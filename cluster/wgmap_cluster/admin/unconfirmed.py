@@ -18,7 +18,6 @@ from wgmap_cluster.stream.messages import UnconfirmedQuery, UnconfirmedReply
 from wgmap_cluster.stream.notes import ServerNote
 
 FIRST_PAUSE_S = 0.02  # between two queries; it doubles, because on etcd each query is a write
-SERVERS_PER_SUBSCRIPTION = 2  # An agent subscribes to each of its peers at so many.
 Hosts: TypeAlias = dict[PeerNumber, bool]  # whether each can be reached
 
 
@@ -62,9 +61,10 @@ async def wait_for_hosts(
 def host_views(state: State, hosts: Hosts, answers: int) -> list[UnconfirmedHostView] | None:
     """Name the unconfirmed hosts, the reachable ones first. One that never connected is omitted.
 
-    Returns None in place of an empty list, if the servers that gave no answer may know of a host.
+    Returns None in place of an empty list if a server gave no answer, because a new tunnel is known
+    to only one server until the hosts' next checks.
     """
-    if not hosts and (not answers or len(state.servers) - answers >= SERVERS_PER_SUBSCRIPTION):
+    if not hosts and answers < max(len(state.servers), 1):
         return None
     views: list[UnconfirmedHostView] = [
         {"name": state.peers[host].name, "reachable": is_reachable}

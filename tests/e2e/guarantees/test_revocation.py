@@ -64,11 +64,12 @@ def test_a_revoked_peer_is_cut_off_although_a_server_and_an_agent_are_down(
     holders = lab.file.agents[:2]
     gone = lab.file.agent("a3")
     away = lab.file.agent("a4")
+    # The server dies first, because at first only one server knows of a tunnel.
+    kill_server(lab, lab.file.servers[2])
     for agent in (*holders, away):
         connect(lab, agent, gone)
     key = data_key(lab, gone)
     kill(away.pids["agent"])
-    kill_server(lab, lab.file.servers[2])
 
     admin = str(lab.file.servers[0].admin_socket)
     revoked = execute(program("wgmap"), "--socket", admin, "peer", "revoke", "a3", "--json")

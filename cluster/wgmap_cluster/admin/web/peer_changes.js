@@ -168,7 +168,7 @@ async function save(peer, body, done) {
 }
 
 function unconfirmedHosts({ name, unconfirmed_hosts: hosts = [] }) {
-  if (hosts === null) return [outcome("warn", "Too few servers have told which hosts confirmed it.")];
+  if (hosts === null) return [outcome("warn", "Not every server has told which hosts had a tunnel.")];
   if (!hosts.length) return [];
   const names = hosts.map((host) => (host.reachable ? host.name : `${host.name} (offline)`));
   return [outcome("warn", `These hosts have not confirmed it, and may still have a tunnel to ${name}: ${names.join(", ")}.`)];

@@ -58,12 +58,12 @@ async def test_an_offline_host_is_named_and_the_command_succeeds(cluster):
     assert (await json_of(cluster, "peer", "resume", "thief"))["unconfirmed_hosts"] == []
 
 
-@pytest.mark.parametrize("silent", [["ms3"], ["ms2", "ms3"]])
-async def test_the_command_says_so_if_both_servers_of_a_subscription_may_be_silent(cluster, silent):
+@pytest.mark.parametrize("silent", [[], ["ms3"]])
+async def test_the_command_says_so_if_a_silent_server_may_know_of_a_host(cluster, silent):
     for name in silent:
         del cluster.log.neighbours[name]
     ended = await wgmap(cluster, "peer", "revoke", "thief")
-    assert ("too few servers have told which hosts" in ended.err) == (len(silent) == 2)
+    assert ("not every server has told which hosts" in ended.err) == bool(silent)
 
 
 async def test_the_status_warns_of_a_host_in_any_servers_note_and_stays_healthy(cluster):
