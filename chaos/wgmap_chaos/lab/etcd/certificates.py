@@ -1,4 +1,7 @@
-"""A throwaway certificate authority, whose keys and certificates are PEM files in one directory."""
+"""A throwaway certificate authority, whose keys and certificates are PEM files in one directory.
+
+The certificates have the key identifiers and the key usage of RFC 5280, which Python's TLS demands.
+"""
 
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -14,6 +17,17 @@ AUTHORITY = "ca"
 LIFETIME = timedelta(days=365)
 # Backdated certificates can be issued expired, and survive a clock that is set back.
 BACKDATING = timedelta(days=365)
+AUTHORITY_USAGE = x509.KeyUsage(
+    digital_signature=False,
+    content_commitment=False,
+    key_encipherment=False,
+    data_encipherment=False,
+    key_agreement=False,
+    key_cert_sign=True,
+    crl_sign=True,
+    encipher_only=False,
+    decipher_only=False,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,16 +49,21 @@ class Authority:
         key = ec.generate_private_key(ec.SECP256R1())
         draft = _draft(AUTHORITY, key, None)
         draft = draft.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+        draft = draft.add_extension(AUTHORITY_USAGE, critical=True)
+        identifier = x509.SubjectKeyIdentifier.from_public_key(key.public_key())
+        draft = draft.add_extension(identifier, critical=False)
         self._write(AUTHORITY, key, draft.sign(key, hashes.SHA256()))
 
     def issue(self, name: str, address: str = "", not_after: datetime | None = None) -> None:
         """Write a new key and certificate: a client's, or with an IP ``address`` a server's."""
         key = ec.generate_private_key(ec.SECP256R1())
-        draft = _draft(name, key, not_after)
+        signer = self._signer()
+        issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.public_key())
+        draft = _draft(name, key, not_after).add_extension(issuer, critical=False)
         if address:
             names = x509.SubjectAlternativeName([x509.IPAddress(ip_address(address))])
             draft = draft.add_extension(names, critical=False)
-        self._write(name, key, draft.sign(self._signer(), hashes.SHA256()))
+        self._write(name, key, draft.sign(signer, hashes.SHA256()))
 
     def revoke(self, name: str) -> Path:
         """Write a revocation list in DER with only this certificate, and return its path."""
