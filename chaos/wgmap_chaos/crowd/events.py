@@ -53,7 +53,7 @@ class Observer:
         """Handle the acknowledgement of a registration or of its renewal."""
 
     def on_notification(self, host: Identity, notification: Notification, /) -> None:
-        """Handle a notification. A server repeats it until the host's acknowledgement arrives."""
+        """Handle a notification. A server repeats that of a change until it is acknowledged."""
 
 
 def number_in(records: Sequence[Record]) -> int:

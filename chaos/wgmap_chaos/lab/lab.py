@@ -25,6 +25,7 @@ from wgmap.addresses import IPAddress
 from wgmap.cli.api_client import Client, Values
 from wgmap.errors import UnavailableError, WgmapError
 from wgmap_agent.config import place
+from wgmap_agent.core.settings import Settings
 from wgmap_agent.host.control_client import request
 from wgmap_chaos.lab import admin, commands, environment, inventory, observation, shell, topology
 from wgmap_chaos.lab.devices import StockDevice
@@ -45,8 +46,8 @@ from wgmap_chaos.lab.waiting import Deadline, until, until_true
 HEALTHY_TIMEOUT_S = 60.0
 SETTLE_TIMEOUT_S = 120.0  # An agent gives up a handshake after 90 s.
 COMMAND_TIMEOUT_S = 120.0
-# An idle agent hears from a server only at WireGuard's handshake, which happens every 120 s.
-MAX_RESPONSE_AGE_S = 180.0
+# An idle agent hears from a server only at its check there.
+MAX_RESPONSE_AGE_S = Settings().renew_s + 60
 
 
 class Lab:
@@ -394,8 +395,8 @@ class Lab:
         lookup, a handshake or a change of its host pending, and gateways have polled for the
         changes and applied them. All daemons must run and reach each other.
 
-        This does not wait for what a timer begins: a search for a better path, a second
-        subscription, or the expiry of a cached denial.
+        This does not wait for what a timer begins: a search for a better path, the next check,
+        or the expiry of a cached denial.
         """
         deadline = Deadline(SETTLE_TIMEOUT_S)
         sockets = self._agent_sockets()

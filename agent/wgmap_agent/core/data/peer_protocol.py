@@ -100,7 +100,7 @@ class PeerProtocol:
                 self._use(now, contact)
             if contact.is_fresh and tunnel.is_at_rest and event is Event.CONTACT:
                 self._on_peer_event(now, tunnel, event)
-        # A server repeats a notification until it is acknowledged, maybe long after the contact.
+        # Each repeated lookup of the initiator notifies us again, maybe long after the contact.
         elif sequence_of(nonce) != self.contacts.newest(tunnel.mapping.key):
             self._accept(now, tunnel, nonce, event)
 
