@@ -64,13 +64,13 @@ def host_views(state: State, hosts: Hosts, answers: int) -> list[UnconfirmedHost
     Returns None in place of an empty list if a server gave no answer, because a new tunnel is known
     to only one server until the hosts' next checks.
     """
-    if not hosts and answers < max(len(state.servers), 1):
-        return None
     views: list[UnconfirmedHostView] = [
         {"name": state.peers[host].name, "reachable": is_reachable}
         for host, is_reachable in hosts.items()
         if host in state.peers and (is_reachable or host in state.presence)
     ]
+    if not views and answers < max(len(state.servers), 1):
+        return None
     return sorted(views, key=lambda view: (not view["reachable"], view["name"]))
 
 

@@ -60,6 +60,7 @@ async def test_an_offline_host_is_named_and_the_command_succeeds(cluster):
 
 @pytest.mark.parametrize("silent", [[], ["ms3"]])
 async def test_the_command_says_so_if_a_silent_server_may_know_of_a_host(cluster, silent):
+    cluster.responders.unconfirmed = [owing(cluster, "new")]  # It is not listed.
     for name in silent:
         del cluster.log.neighbours[name]
     ended = await wgmap(cluster, "peer", "revoke", "thief")
