@@ -34,7 +34,7 @@ class Hearing(Struct, frozen=True, array_like=True):
 
     gaps: tuple[int, ...]  # their bitmap, as ``PeerSet.gaps`` encodes it; most take one byte
     has_tunnels: bool  # Without tunnels there are no keepalives to miss.
-    serves_all: bool = True  # whether all its responders work
+    serves_all: bool = True  # whether all its responders work, and its interface has all hosts
     has_keepalives: bool = False  # It has received some that do not count, so it is not deaf.
 
 

@@ -13,6 +13,7 @@ alone.
 
 A server on which one of several responders is missing still receives keepalives, but some hosts
 cannot renew their mappings there. So its report brings peers online, but does not end deafness.
+The same holds after a reboot, until the server's control interface has all hosts again.
 """
 
 from collections import deque
@@ -64,7 +65,7 @@ class PresenceJudge:
         return now - self._last_tick <= MAX_TICK_GAP_S
 
     def is_deaf(self, now: float) -> bool:
-        """Return whether no server with all its responders has lately heard any host."""
+        """Return whether no server that serves all hosts has lately heard any host."""
         return now - self._host_heard_at >= DEAF_PART * self._offline_after_s
 
     def tick(

@@ -374,6 +374,7 @@ async def test_readings_go_on_while_the_resets_after_a_reboot_delay_the_next_ful
         readings = len(rig.readings)
         await eventually(lambda: len(rig.readings) > readings + 2)
         assert rig.device.peers.keys() == {key(2)}
+        assert rig.peers.is_filling
 
 
 async def test_only_enrolled_peers_with_a_recent_handshake_count_as_reachable(rig: Rig) -> None:

@@ -6,6 +6,7 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import NoReturn
 
+import msgspec
 import pytest
 
 from bench.support.fake_replica import fill, listening
@@ -46,7 +47,7 @@ from wgmap_cluster.membership import membership_file
 from wgmap_cluster.membership.membership_file import SavedMembership
 from wgmap_cluster.replica import publisher
 from wgmap_cluster.replica import replica as module
-from wgmap_cluster.replica.hearing import Hearing
+from wgmap_cluster.replica.hearing import HEARING_REQUEST, Hearing
 from wgmap_cluster.replica.members import Roster, keep_file
 from wgmap_cluster.replica.presence import PresenceJudge
 from wgmap_cluster.replica.replica import Replica
@@ -109,6 +110,21 @@ async def test_a_replica_with_an_empty_log_does_not_bootstrap_a_cluster(whole: W
     async with whole.running():
         await eventually(lambda: whole.log.barriers > 5)
         assert not whole.machine.state.cluster.id
+
+
+async def test_a_server_does_not_serve_all_until_its_control_interface_has_all_hosts(
+    whole: Whole, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def serves_all() -> bool:
+        reply = await whole.replica._answer(HEARING_REQUEST)
+        return msgspec.msgpack.decode(reply, type=Hearing).serves_all
+
+    monkeypatch.setattr(whole.replica.publisher, "count_responding", lambda: 1)
+    monkeypatch.setattr(whole.replica.publisher, "silent_responders", list)
+    whole.before(bootstrap())
+    assert not await serves_all()
+    async with whole.running():
+        await eventually(serves_all)
 
 
 async def test_relayed_bytes_are_committed_at_a_suspension_and_all_before_the_stop(
