@@ -71,6 +71,8 @@ _PoolKey: TypeAlias = tuple[
 ]  # a tenant, and a group or 0 for the pool of its hosts
 _DIGITS = re.compile("[0-9]+")
 _BY_ORDER = attrgetter("order")
+# The fields of a tenant on which the entries of its peers depend.
+_FIELDS_FOR_PEERS = attrgetter("pool", "overlay", "suspended", "placement")
 
 
 def peer_state(state: State, peer: Peer) -> PeerState:
@@ -183,6 +185,7 @@ class Fleet:
         self._dirty: dict[TenantId, dict[PeerNumber, None]] = {}
         self._entries: dict[PeerNumber, FleetEntry] = {}
         self._lists: dict[_ListKey, list[FleetEntry]] = {}  # None of them is empty.
+        self._tenant_rows: dict[TenantId, Tenant] = {}  # with which their peers were last marked
         self._pools: dict[TenantId, Pool] = {}
         self._pool_used = Counter[_PoolKey]()
         self._last_seen: dict[TenantId, list[int]] = {}  # of each offline host, sorted; not empty
@@ -266,6 +269,7 @@ class Fleet:
         self._overlay = state.cluster.overlay
         self._entries = {}
         self._lists.clear()
+        self._tenant_rows = dict(state.tenants)
         self._pools.clear()
         self._pool_used.clear()
         self._last_seen.clear()
@@ -287,12 +291,21 @@ class Fleet:
             if owner is not None and owner.spec.as_group is not None:  # Its holder may be new.
                 self._mark_peers(tenant, [owner.number])
         for row in filter_rows(rows, (Tenant,)):
-            self._pools.pop(row.key, None)  # Its pool or its suspension may have changed.
-            self._mark_peers(row.key, state.numbers_in(row.key))
+            self._mark_tenant(state, row.key)
         for row in filter_rows(rows, (Token,)):
             self._token_names.discard(row.key)
             if row.key in state.tokens:
                 self._token_names.add(row.key)
+
+    def _mark_tenant(self, state: State, tenant: TenantId) -> None:
+        """Queue a changed tenant for ranking, and its peers only if the change concerns them."""
+        old = self._tenant_rows.pop(tenant, None)
+        new = state.tenants.get(tenant)
+        if new is not None:
+            self._tenant_rows[tenant] = new
+        is_same_for_peers = old and new and _FIELDS_FOR_PEERS(old) == _FIELDS_FOR_PEERS(new)
+        self._pools.pop(tenant, None)
+        self._mark_peers(tenant, () if is_same_for_peers else state.numbers_in(tenant))
 
     def _update(self, number: PeerNumber) -> None:
         peer = self._machine.state.peers.get(number)

@@ -44,6 +44,7 @@ from wgmap_cluster.state.commands import (
     SetPresence,
     SetSuspended,
     SetTenant,
+    SuspendTenant,
 )
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import Peer, Presence, Role
@@ -215,6 +216,28 @@ def test_peer_names_are_sorted_in_natural_numeric_order(names: list[str]) -> Non
     assert sorted(names, key=lambda name: natural_order(name, DEFAULT_TENANT)) == sorted(
         names, key=padded
     )
+
+
+@pytest.mark.parametrize(
+    ("change", "indexed"),
+    [
+        (SetTenant(TenantId(2), ORIGIN, description="Acme"), 0),
+        (SetTenant(TenantId(2), ORIGIN, pool=(prefix(POOLS[1]),)), 2),
+        (SuspendTenant(TenantId(2), True, ORIGIN), 2),
+    ],
+)
+async def test_a_change_of_a_tenant_indexes_its_peers_only_if_it_concerns_them(
+    change: Command, indexed: int
+) -> None:
+    world = World()
+    for name in NAMES[:2]:
+        world.take(("enrol", 0, name, 2, ()))
+    world.start()
+    await world.fleet.settle()
+    world.driver.done(change)
+    with patch.object(world.fleet, "_update", wraps=world.fleet._update) as update:
+        await world.check([{"state": "suspended"}])
+    assert update.call_count == indexed
 
 
 async def test_a_peer_moved_to_another_tenant_during_a_search_is_not_shown(
