@@ -117,7 +117,7 @@ def test_each_common_mistake_in_a_join_gets_its_own_error_message(lab: Lab) -> N
     line = lab.wgmap("invite", "spare")
     for text, message in (
         (line[:100], "the invitation is incomplete: copy the whole line again"),
-        ("hello", "this is not an invitation: it does not start with wgmap1 or wgmap2"),
+        ("hello", "this is not an invitation: no word starts with wgmap1 or wgmap2"),
         ("", "no invitation came in; did `wgmap invite` fail?"),
     ):
         assert join(host, text) == (2, "", f"wgmap-agent: {message}\n")

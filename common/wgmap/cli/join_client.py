@@ -14,6 +14,7 @@ import asyncio
 import dataclasses
 import random
 import re
+import select
 import socket
 import sys
 from collections.abc import AsyncIterator, Iterable, Iterator
@@ -37,6 +38,7 @@ from wgmap.net.nftables.text_rules import Rules
 from wgmap.net.resolver import Resolved, resolve
 from wgmap.net.udp import open_socket, source_towards
 from wgmap.protocol.joining import (
+    IncompleteInvitationError,
     Invitation,
     InvitationError,
     JoinAnswer,
@@ -55,7 +57,8 @@ from wgmap.wg import probe
 from wgmap.wg.interface import InterfaceConfig, PeerConfig, WireGuardError, WireGuardInterface
 from wgmap.wg.keys import PublicKey
 
-MAX_INPUT = 16384  # characters of an invitation, with the largest certificate
+MAX_INPUT = 65_536  # characters of a mail with an invitation, which has at most a quarter of that
+PASTE_GAP_S = 0.1  # The lines of one paste follow each other within this time.
 # An attempt takes two round trips: the handshake, and the request.
 ATTEMPT_TIMEOUTS_S = (1.0, 2.0, 3.0, 4.0, 2 * ANSWER_TIMEOUT_S)
 ATTEMPTS_BEFORE_SEARCH = 2
@@ -70,16 +73,43 @@ def read_invitation(source: str) -> Invitation:
     """
     if sys.stdin.isatty():
         sys.stderr.write(f"Paste the invitation (`{source}` prints one) and press Enter:\n")
-        line = sys.stdin.readline()
+        text = _read_paste()
     else:
-        line = sys.stdin.read(MAX_INPUT)  # A mail program may have wrapped the line.
-    if not line.strip():
+        text = sys.stdin.read(MAX_INPUT + 1)
+    if not text.strip():
         raise ConfigError(f"no invitation came in; did `{source}` fail?")
-    return parse_invitation(line)
+    return parse_invitation(text)
+
+
+def _read_paste() -> str:
+    """Read all lines of a paste from the terminal, so that none is left for the shell.
+
+    A terminal passes a last line without a line end on only with Enter. So while the invitation is
+    incomplete this waits for more, up to an empty line.
+    """
+    text = ""
+    while len(text) <= MAX_INPUT and (line := sys.stdin.readline()):
+        text += line
+        if select.select([sys.stdin], [], [], PASTE_GAP_S)[0]:
+            continue
+        if not (line.strip() and _is_incomplete(text)):
+            break
+        sys.stderr.write("Paste the rest of the invitation, if there is more, and press Enter:\n")
+    return text
+
+
+def _is_incomplete(text: str) -> bool:
+    try:
+        read(text)
+    except InvitationError as error:
+        return isinstance(error, IncompleteInvitationError)
+    return False
 
 
 def parse_invitation(text: str) -> Invitation:
-    """Parse the text of an invitation. Raises ConfigError."""
+    """Find the invitation in a text. Raises ConfigError."""
+    if len(text) > MAX_INPUT:
+        raise ConfigError(f"the text with the invitation has more than {MAX_INPUT:,} characters")
     try:
         return read(text)
     except InvitationError as error:

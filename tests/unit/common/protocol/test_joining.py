@@ -1,11 +1,13 @@
 """Invitations and join messages survive a round trip, and invalid ones are rejected."""
 
 import re
+import textwrap
 from contextlib import suppress
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from wgmap.addresses import HostPort
 from wgmap.protocol.joining import (
@@ -37,6 +39,30 @@ def test_an_invitation_is_one_word_and_survives_inserted_line_breaks() -> None:
     assert str(INVITATION.control_address(server)) == "fd77:676d:6170::2"
 
 
+@pytest.mark.parametrize("width", [1000, 72, 20])
+@pytest.mark.parametrize("quote", ["", "> ", ">> "])
+@pytest.mark.parametrize(
+    "text",
+    [
+        "`{0}`",
+        '"{0}".',
+        "\ufeff{0}\r\n",
+        "Hello,\n\nplease paste this on wgmap1:\n\n{0}\nKind regards\n-- \nSupport",
+        "Again: {0}\n\nOn Monday you wrote:\n{0}",
+    ],
+)
+def test_an_invitation_is_found_in_a_mail_or_a_chat(text: str, quote: str, width: int) -> None:
+    lines = textwrap.wrap(INVITATION.write(), width)
+    assert read(textwrap.indent(text.format("\n".join(lines)), quote)) == INVITATION
+
+
+@pytest.mark.parametrize(("length", "cause"), [(None, "several invitations"), (80, "incomplete")])
+def test_a_text_with_another_invitation_is_refused(length: int | None, cause: str) -> None:
+    other = replace(INVITATION, secret=b"o" * 16).write()[:length]
+    with pytest.raises(InvitationError, match=cause):
+        read(f"{other}\n> {INVITATION.write()}")
+
+
 def test_each_tunnel_of_an_invitation_has_its_own_derived_key() -> None:
     first, other = INVITATION.private_keys()
     assert first.public != other.public
@@ -54,7 +80,7 @@ def test_a_damaged_invitation_is_rejected_as_incomplete(position: int, letter: s
 
 
 def test_text_without_the_invitation_prefix_is_rejected() -> None:
-    with pytest.raises(InvitationError, match="this is not an invitation: it does not start"):
+    with pytest.raises(InvitationError, match="this is not an invitation: no word starts"):
         read("hello")
 
 
