@@ -41,23 +41,28 @@ def compare_rules(old: RuleSet, new: RuleSet) -> RuleChanges:
 def warnings(rule_set: RuleSet, peers: Iterable[Peer], *, is_first: bool) -> list[str]:
     """Return warnings about a policy's likely mistakes, such as tags that no peer has.
 
-    For a tenant's first policy, also warn that open TCP connections may be reset.
+    Also name the devices, which no comparison examines. For a tenant's first policy, warn that open
+    TCP connections may be reset.
     """
     unused = set(rule_set.tags)
     unused_keys = set(rule_set.same_keys)
     plain_clients = []
+    devices = []
     for peer in peers:
         unused.difference_update(peer.spec.tags)
         if unused_keys:  # A tag without a value is never compared.
             unused_keys -= {tag.partition("=")[0] for tag in peer.spec.tags if "=" in tag}
         if (peer.control_address and not peer.control_key) or peer.spec.lisp_key:
             plain_clients.append(peer.name)
+        if peer.spec.is_device:
+            devices.append(peer.name)
     findings = {
         "no peer has the tags": sorted(unused),
         "a rule allows nothing while no peer has a tag for its `same`:": [
             f"{key}=..." for key in sorted(unused_keys)
         ],
         "nothing enforces ports at the plain LISP routers": plain_clients,
+        "the servers know no contacts of devices, so these may lose access:": devices,
     }
     texts = [f"{text} {_abridged(names)}" for text, names in findings.items() if names]
     if is_first:

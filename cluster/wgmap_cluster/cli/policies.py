@@ -181,7 +181,7 @@ def _format_diff(view: "DiffView") -> Iterator[str]:
             more = f" and {len(names) - MAX_PRINTED} more" if len(names) > MAX_PRINTED else ""
             yield f"{kind}: {', '.join(names[:MAX_PRINTED])}{more}"
     if view["changed"] and not view["loss_count"]:
-        yield "no pair in contact loses anything"
+        yield "no pair of hosts in contact is known to lose anything"
     yield from format_losses(view)
 
 
