@@ -188,7 +188,9 @@ async def test_a_warning_does_not_share_a_line_with_the_progress_text(cluster: C
     ) as shown:
         code, out = await shown.ends()
         assert (code, "a1 is revoked" in out) == (3, True)
-        assert shown.left.splitlines()[0].startswith("wgmap: not yet confirmed by: ms3")
+        warning, *_, notice = shown.left.splitlines()
+        assert warning.startswith("wgmap: warning: not every server")
+        assert notice == "wgmap: not yet confirmed by: ms3"
 
 
 @pytest.mark.slow

@@ -230,7 +230,7 @@ async def test_a_revocation_that_a_server_has_not_confirmed_exits_with_3(cluster
         "changed": True,
         "confirmed": ["ms1", "ms2"],
         "unconfirmed": ["ms3"],
-        "unconfirmed_hosts": [],
+        "unconfirmed_hosts": None,
         "warnings": [],
     }
     assert "ms3" in ended.err
