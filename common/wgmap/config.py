@@ -25,6 +25,7 @@ from pydantic import (
 
 from wgmap.addresses import Endpoint, HostPort, IPAddress, IPNetwork, parse_address, parse_network
 from wgmap.errors import ConfigError
+from wgmap.inputs import read_file
 from wgmap.wg.keys import PublicKey
 
 MAX_FILE_BYTES = 1 << 20
@@ -165,16 +166,7 @@ def load(path: Path, kind: type[SectionT]) -> SectionT:
 
 def read(path: Path) -> dict[str, Any]:
     """Read a TOML file without validating it. Raises ConfigError."""
-    try:
-        with path.open("rb") as file:
-            data = file.read(MAX_FILE_BYTES + 1)
-    except OSError as error:
-        msg = f"{path}: {error.strerror}"
-        raise ConfigError(msg) from error
-    if len(data) > MAX_FILE_BYTES:
-        msg = f"{path}: over {MAX_FILE_BYTES} bytes"
-        raise ConfigError(msg)
-    return _decode(data, str(path))
+    return _decode(read_file(path, MAX_FILE_BYTES), str(path))
 
 
 def parse(data: bytes, kind: type[SectionT], name: str) -> SectionT:
@@ -185,9 +177,10 @@ def parse(data: bytes, kind: type[SectionT], name: str) -> SectionT:
 def _decode(data: bytes, name: str) -> dict[str, Any]:
     try:
         return tomllib.loads(data.decode())
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
-        msg = f"{name}: {error}"
-        raise ConfigError(msg) from error
+    except ValueError as error:  # also for a number with thousands of digits
+        raise ConfigError(f"{name}: {error}") from error
+    except RecursionError as error:
+        raise ConfigError(f"{name}: it is nested too deeply") from error
 
 
 def check(values: dict[str, Any], kind: type[SectionT], name: str) -> SectionT:

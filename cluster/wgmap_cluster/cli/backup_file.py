@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from wgmap.cli.progress import Progress
 from wgmap.errors import ConfigError
+from wgmap.inputs import read_file
 from wgmap.wg import keyfile
 from wgmap.wg.keys import PrivateKey
 from wgmap_cluster.admin.backup import (
@@ -97,11 +98,8 @@ def read_peer_names(path: Path) -> list[str]:
 
     Lines that start with # are comments.
     """
-    data = b"".join(read_chunks(path))
-    if len(data) > MAX_REVOKE_BYTES:
-        raise ConfigError(f"{path}: over {MAX_REVOKE_BYTES} bytes")
     try:
-        lines = data.decode().splitlines()
+        lines = read_file(path, MAX_REVOKE_BYTES).decode().splitlines()
     except UnicodeDecodeError as error:
         raise ConfigError(f"{path}: {error}") from error
     first_words = {line.split()[0] for line in lines if line.strip()}

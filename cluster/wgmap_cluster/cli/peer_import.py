@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from wgmap.cli.api_client import Client
 from wgmap.errors import ConfigError, WgmapError
 from wgmap.identifiers import PeerNumber
+from wgmap.inputs import STANDARD_INPUT, describe, read_lines
 from wgmap_cluster.admin.api.fields import MAX_TENANT
 from wgmap_cluster.admin.api.peers import Enrolment
 from wgmap_cluster.admin.api.route import MAX_BODY_BYTES, parse
@@ -29,7 +30,6 @@ from wgmap_cluster.state.commands import (
 )
 from wgmap_cluster.state.pools import MAX_HOSTS
 
-STANDARD_INPUT = Path("-")
 MAX_LINE_BYTES = 32 * 1024
 MAX_BATCH_PEERS = 200
 assert MAX_BATCH_PEERS <= MAX_ENROLLED
@@ -53,12 +53,12 @@ def import_file(client: Client, path: Path) -> tuple[int, int]:
 
     Raises a WgmapError that names the file and the line.
     """
-    source = "the input" if path == STANDARD_INPUT else str(path)
+    source = describe(path)
     client.progress.say(f"reading {source}")
     is_typed = path == STANDARD_INPUT and sys.stdin.isatty()
     if is_typed:
         client.progress.stop()  # The progress line would overwrite the input.
-    lines = list(_validate_lines(_read_lines(path), source))
+    lines = list(_validate_lines(read_lines(path, MAX_LINE_BYTES), source))
     if is_typed:
         client.progress.start()
     enrolled = 0
@@ -69,17 +69,6 @@ def import_file(client: Client, path: Path) -> tuple[int, int]:
         enrolled += result["enrolled"]
         unchanged += result["unchanged"]
     return enrolled, unchanged
-
-
-def _read_lines(path: Path) -> Iterator[bytes]:
-    try:
-        if path == STANDARD_INPUT:
-            yield from sys.stdin.buffer
-        else:
-            with path.open("rb") as file:
-                yield from file
-    except OSError as error:
-        raise ConfigError(f"{path}: {error.strerror or error}") from error
 
 
 def _validate_lines(lines: Iterator[bytes], source: str) -> Iterator[PeerLine]:
@@ -99,8 +88,6 @@ def _validate_lines(lines: Iterator[bytes], source: str) -> Iterator[PeerLine]:
 
 
 def _parse_peer(text: bytes, line_numbers: dict[object, int]) -> Enrolment:
-    if len(text) > MAX_LINE_BYTES:
-        raise ConfigError(f"longer than {MAX_LINE_BYTES} bytes")
     peer = parse(text, Enrolment)
     if earlier := line_numbers.get((peer.tenant or "default", peer.name)):
         raise ConfigError(f"name: {peer.name} is in line {earlier} already")

@@ -1,6 +1,5 @@
 """``wgmap peer``: enrol, change, list and show peers, and end their access."""
 
-import sys
 from collections.abc import Iterator, Mapping
 from itertools import chain, islice
 from pathlib import Path
@@ -13,6 +12,7 @@ from wgmap.cli.api_client import Client
 from wgmap.cli.output import bad
 from wgmap.cli.program import PATH
 from wgmap.errors import ConfigError, NotFoundError
+from wgmap.inputs import read_lines
 from wgmap_cluster.cli.command import (
     Report,
     clear_list,
@@ -37,6 +37,7 @@ from wgmap_cluster.cli.trust.registrar import peer_path
 if TYPE_CHECKING:
     from wgmap_cluster.admin.api.peers import AddedView, PeerDetailView, PeerView, SetView
 
+MAX_SECRET_LINE_BYTES = 1024  # The server checks the length of the secret itself.
 LIST_COLUMNS = {
     "name": "name",
     "tenant": "tenant",
@@ -447,9 +448,8 @@ def _request_body(client: Client, options: Mapping[str, Any]) -> dict[str, Any]:
 
 def _read_secret(path: Path) -> str:
     try:
-        with sys.stdin if path == Path("-") else path.open(encoding="utf-8") as file:
-            secret = file.readline().strip()
-    except (OSError, UnicodeDecodeError) as error:
+        secret = next(read_lines(path, MAX_SECRET_LINE_BYTES), b"").decode().strip()
+    except UnicodeDecodeError as error:
         raise ConfigError(f"{path}: {error}") from error
     if not secret:
         raise ConfigError(f"{path}: the first line has no secret")

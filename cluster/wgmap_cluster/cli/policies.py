@@ -11,6 +11,7 @@ from wgmap.cli.api_client import Client, with_query
 from wgmap.cli.output import bad, good, warn
 from wgmap.cli.program import PATH, print_result
 from wgmap.errors import ConfigError, ExitCode, NotFoundError
+from wgmap.inputs import read_file
 from wgmap_cluster.cli.command import (
     Report,
     confirm,
@@ -157,12 +158,9 @@ def _read(path: Path) -> "Checked":
     """Read and check a policy file. Raises ConfigError."""
     from wgmap_cluster.policy import file  # noqa: PLC0415  # Other commands start faster without.
 
+    data = read_file(path, file.OPERATOR_LIMITS.text_bytes)
     try:
-        with click.open_file(path, "rb") as stream:
-            data = stream.read(file.OPERATOR_LIMITS.text_bytes + 1)
         return file.parse(data.decode("utf-8-sig"))
-    except OSError as error:
-        raise ConfigError(f"{path}: {error.strerror}") from error
     except (ConfigError, UnicodeError) as error:
         raise ConfigError(f"{path}: {error}") from error
 
