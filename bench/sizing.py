@@ -25,7 +25,7 @@ from bench.unit_costs import figure, prices, published
 from wgmap.protocol.shared_gateways import SEATS
 from wgmap.wg import userspace
 from wgmap_agent.core.control.registration import MAX_RETRY_S
-from wgmap_agent.shared_gateway.placement import MAX_TENANTS_PER_WORKER
+from wgmap_agent.shared_gateway.placement import DEFAULT_TENANTS_PER_WORKER
 from wgmap_chaos.run.fleet import MOVES_PER_DAY, PEERS
 
 SERVERS = 3  # as in the benchmark ``messages``
@@ -86,7 +86,7 @@ class PairNeeds(NamedTuple):
     wireguard_go_gb: float
     failover_s: float  # of all tenants
     start_s: float  # likewise, on a machine that has none
-    worker_restart_s: float
+    worker_restart_s: float  # of a worker of the default size
 
 
 class IdleLoad(NamedTuple):
@@ -236,7 +236,7 @@ def measured_pair() -> PairNeeds:
             _of_pair("failover", "time until all devices have replies"),
         ),
         start_s=largest("time to add all"),
-        worker_restart_s=_of_pair("worker", "time"),
+        worker_restart_s=figure("devices", f"workers/{DEFAULT_TENANTS_PER_WORKER}", "time"),
     )
 
 
@@ -252,7 +252,6 @@ def estimate_pair(tenants: int) -> PairNeeds:
     origin = next(each.origin for each in read_published("devices") if each.top_case == "tenants")
     speed = PAIR_CORES / int(origin.machine.split()[0])
     factor = tenants / measured.tenants
-    worker_factor = MAX_TENANTS_PER_WORKER / _of_pair("worker", "tenants")
     return PairNeeds(
         tenants=tenants,
         idle_cores=factor * measured.idle_cores,
@@ -260,7 +259,7 @@ def estimate_pair(tenants: int) -> PairNeeds:
         wireguard_go_gb=factor * measured.wireguard_go_gb,
         failover_s=factor * measured.failover_s / speed,
         start_s=factor * measured.start_s / len(SEATS) / speed,
-        worker_restart_s=worker_factor * measured.worker_restart_s,
+        worker_restart_s=measured.worker_restart_s,
     )
 
 

@@ -533,6 +533,24 @@ def _machine_table() -> str:
     return results.table(("CPU time to", *sizes, "ratio"), rows)
 
 
+def _workers() -> str:
+    results = _Results("devices", "workers/")
+    sizes = sorted(results.cases, key=int)
+    largest_s = results.median(sizes[-1], "time")
+    rows = (
+        (
+            size,
+            f"{results.median(size, 'time'):.1f} s",
+            f"{results.median(size, 'time') / largest_s:.2f}",
+            f"{results.median(size, 'lost'):,.0f}",
+            f"{results.median(size, 'memory for a tenant'):.1f} MB",
+        )
+        for size in sizes
+    )
+    columns = "tenants of the worker", "back after", "ratio", "packets lost", "memory for a tenant"
+    return results.table(columns, rows)
+
+
 def _tenants() -> str:
     results = _Results("devices", "tenants/")
     targets = {(target.case, target.metric): target.always_met_up_to for target in PAIR_TARGETS}
@@ -973,6 +991,7 @@ SECTIONS: dict[str, Callable[[], str]] = {
     "policy-change": _policy_change,
     "devices": _devices,
     "shared-tenants": _tenants,
+    "workers": _workers,
     "machine-table": _machine_table,
     "throughput": partial(_throughput, "direct/"),
     "relay": partial(_throughput, "relay/"),
