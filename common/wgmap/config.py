@@ -25,10 +25,13 @@ from pydantic import (
 
 from wgmap.addresses import Endpoint, HostPort, IPAddress, IPNetwork, parse_address, parse_network
 from wgmap.errors import ConfigError
-from wgmap.inputs import read_file
+from wgmap.inputs import read_text
+from wgmap.text import lookalike_hint
 from wgmap.wg.keys import PublicKey
 
 MAX_FILE_BYTES = 1 << 20
+MAX_DOTS = 32  # in one line, outside strings; the parser's memory grows with their square
+_TEXT_OR_COMMENT = re.compile(r"""["](?:[^"\\\n]|\\.)*+"?|'[^'\n]*+'?|#.*""")
 T = TypeVar("T")
 _REASONS = {"extra_forbidden": "unknown key", "missing": "is required"}  # by pydantic's error type
 _LIBRARY_WORDS = re.compile(r"^(Input|String|Tuple|List|Value) should")
@@ -166,19 +169,22 @@ def load(path: Path, kind: type[SectionT]) -> SectionT:
 
 def read(path: Path) -> dict[str, Any]:
     """Read a TOML file without validating it. Raises ConfigError."""
-    return _decode(read_file(path, MAX_FILE_BYTES), str(path))
+    return _parse_toml(read_text(path, MAX_FILE_BYTES), str(path))
 
 
-def parse(data: bytes, kind: type[SectionT], name: str) -> SectionT:
+def parse(text: str, kind: type[SectionT], name: str) -> SectionT:
     """Parse TOML as ``kind``. Raises ConfigError, in which ``name`` stands for the file."""
-    return check(_decode(data, name), kind, name)
+    return check(_parse_toml(text, name), kind, name)
 
 
-def _decode(data: bytes, name: str) -> dict[str, Any]:
+def _parse_toml(text: str, name: str) -> dict[str, Any]:
+    for number, line in enumerate(_TEXT_OR_COMMENT.sub("", text).split("\n"), 1):
+        if line.count(".") > MAX_DOTS:
+            raise ConfigError(f"{name}: line {number}: a key has more than {MAX_DOTS} dots")
     try:
-        return tomllib.loads(data.decode())
+        return tomllib.loads(text)
     except ValueError as error:  # also for a number with thousands of digits
-        raise ConfigError(f"{name}: {error}") from error
+        raise ConfigError(f"{name}: {error}{lookalike_hint(text, str(error))}") from error
     except RecursionError as error:
         raise ConfigError(f"{name}: it is nested too deeply") from error
 

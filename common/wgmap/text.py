@@ -19,6 +19,10 @@ _CONTROL = re.compile(_CONTROLS)
 _CONTROL_IN_FILE = re.compile(rf"(?![\t\n]|\r\n|\r\Z){_CONTROLS}")
 # Other scripts have letters that are blank, or as dense as a block.
 _NOT_ASCII_OR_LATIN = re.compile(r"[^ -~\u00c0-\u017f]")
+_LOOKALIKES = (
+    (r"[\u2018-\u201f\u00ab\u00bb]", 'typographic quotes, so type " in their place'),
+    (r"[\u00a0\u2000-\u200b\u202f\ufeff]", "a no-break or invisible space, so type it again"),
+)
 
 
 def loads(data: bytes) -> Any:
@@ -39,6 +43,14 @@ def loads(data: bytes) -> Any:
 def escape_controls(text: str) -> str:
     """Replace each control character by its escape sequence in Python's notation."""
     return _CONTROL.sub(_escape, text)
+
+
+def lookalike_hint(text: str, error: str) -> str:
+    """Return an addition to a TOML parser's error, if its line has a word processor's character."""
+    place = re.search(r"\(at line (\d+),", error)
+    lines = text.split("\n")[int(place[1]) - 1 :] if place else []
+    found = (cause for pattern, cause in _LOOKALIKES if lines and re.search(pattern, lines[0]))
+    return next((f"; the line has {cause}" for cause in found), "")
 
 
 def one_line(text: str, max_length: int = MAX_LINE) -> str:

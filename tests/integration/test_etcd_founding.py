@@ -88,7 +88,7 @@ def test_join_checks_etcd_before_it_uses_the_invitation(
 ) -> None:
     member = InvitedServer(key(1), (HostPort("127.0.0.1", 9),), 1)
     invitation = Invitation(bytes(16), 0, 1, 0xFD77_676D_6170_0000, (member,), server="ms1")
-    monkeypatch.setattr("sys.stdin", io.StringIO(invitation.write()))
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(invitation.write().encode())))
     assert run("join", configure(tmp_path, etcd.settings("/wgmap-typo/"))) == 2
     assert "etcd has no cluster below /wgmap-typo/" in capsys.readouterr().err
 

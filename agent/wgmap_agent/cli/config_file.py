@@ -9,9 +9,10 @@ import tomlkit
 from tomlkit.exceptions import TOMLKitError
 
 from wgmap.addresses import parse_network
-from wgmap.config import to_toml
+from wgmap.config import MAX_FILE_BYTES, to_toml
 from wgmap.errors import ConfigError
 from wgmap.files import create_file, replace_file
+from wgmap.inputs import read_text
 from wgmap.protocol.assignments import MAX_ROUTES
 from wgmap_agent import config
 
@@ -82,7 +83,7 @@ def set_option(path: Path, key: str, value: int | str | list[str], section: str 
     Returns whether the file had another value.
     """
     try:
-        document = tomlkit.parse(path.read_text() if path.exists() else "")
+        document = tomlkit.parse(read_text(path, MAX_FILE_BYTES) if path.exists() else "")
         table = document.setdefault(section, {})
         if not isinstance(table, dict):
             raise ConfigError(f"{path}: {section}: expected a section")
@@ -90,7 +91,7 @@ def set_option(path: Path, key: str, value: int | str | list[str], section: str 
             return False
         table[key] = value
         _save(path.resolve(), document.as_string())
-    except (TOMLKitError, UnicodeDecodeError) as error:
+    except TOMLKitError as error:
         raise ConfigError(f"{path}: {error}; correct the file, and repeat the command") from error
     except OSError as error:
         raise ConfigError(f"{path}: {error.strerror}") from error

@@ -15,6 +15,7 @@ from wgmap.cli import unit
 from wgmap.config import check
 from wgmap.errors import ConfigError, UnavailableError
 from wgmap.files import replace_file
+from wgmap.inputs import read_text
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent import config, paths
 from wgmap_agent.cli import forwarding
@@ -131,10 +132,10 @@ def _check_key(key: PrivateKey, group: Json) -> None:
 def _read_preshared_keys(source: Path) -> bytes:
     """Return the validated content of a file of preshared keys, in UTF-8. Raises ConfigError."""
     try:
-        text = preshared_keys.decode(source.read_bytes(), source)
-    except OSError as error:
+        text = read_text(source, preshared_keys.MAX_FILE_BYTES)
+    except ConfigError as error:
         raise ConfigError(
-            f"--preshared-keys: {source}: {error.strerror}; give a file with the output of"
+            f"--preshared-keys: {error}; give a file with the output of"
             " `wg show INTERFACE preshared-keys`"
         ) from error
     preshared_keys.parse(text, source)

@@ -28,6 +28,7 @@ from wgmap.cli.program import (
 )
 from wgmap.cli.progress import Progress
 from wgmap.errors import ExitCode
+from wgmap.inputs import STANDARD_INPUT, read_first_line
 from wgmap_agent import paths
 from wgmap_agent.cli import formatting
 from wgmap_agent.cli.help import EXAMPLES, SECTIONS
@@ -63,6 +64,7 @@ supervisor_dir_option = click.option(
     help="The supervisor's directory.",
 )
 address_argument = click.argument("address", help="An overlay address, or the name of a peer.")
+MAX_SECRET_BYTES = 1024
 
 
 @click.group("wgmap-agent", cls=Program, sections=SECTIONS, examples=EXAMPLES)
@@ -584,7 +586,7 @@ def _serves_only_tenants() -> bool:
 def _read_secret(prompt: str) -> str:
     if sys.stdin.isatty():
         return str(click.prompt(prompt, hide_input=True, err=True))
-    return sys.stdin.buffer.readline().decode(errors="replace")
+    return read_first_line(STANDARD_INPUT, MAX_SECRET_BYTES)
 
 
 def _query_agent(request: Json, format_response: Callable[[Json], str]) -> ExitCode:

@@ -65,9 +65,7 @@ def accept(answer: str, usable: list[Credentials], path: Path) -> tuple[str, Cre
 
     Returns the identity to save, and the first credentials whose certificate covers it.
     """
-    claims = certified.Claims.of(
-        parse(answer.encode(), config.IdentityFile, "the map server's answer")
-    )
+    claims = certified.Claims.of(parse(answer, config.IdentityFile, "the map server's answer"))
     if not usable:
         return answer, None
     _check_control_prefix(claims.control_prefix, path)

@@ -9,10 +9,12 @@ from pathlib import Path
 from typing import TypeAlias
 
 from wgmap.errors import ConfigError
+from wgmap.inputs import read_text
 from wgmap.wg import keyfile
 from wgmap.wg.keys import NO_PRESHARED_KEY, PresharedKey, PublicKey
 
 PresharedKeys: TypeAlias = Mapping[PublicKey, PresharedKey]  # by the device's public key
+MAX_FILE_BYTES = 32 << 20  # for over 300,000 devices
 NO_KEY = "(none)"  # as wg prints it for a peer without a preshared key
 LINE_FIX = "write one line for each device, as `wg show INTERFACE preshared-keys` prints it"
 EMPTY = (
@@ -31,20 +33,12 @@ def load(path: Path | None) -> PresharedKeys:
         return {}
     try:
         keyfile.check_mode(path, path.stat(), "the preshared keys")
-        content = path.read_bytes()
+        text = read_text(path, MAX_FILE_BYTES)
     except OSError as error:
         raise PresharedKeysError(f"{path}: {error.strerror}") from error
-    except keyfile.KeyFileError as error:
+    except ConfigError as error:
         raise PresharedKeysError(str(error)) from error
-    return parse(decode(content, path), path)
-
-
-def decode(content: bytes, source: Path) -> str:
-    """Return the text of the file ``source``. Raises PresharedKeysError."""
-    try:
-        return content.decode("utf-8-sig")
-    except UnicodeDecodeError:
-        raise PresharedKeysError(f"{source}: this is not UTF-8; save it in that encoding") from None
+    return parse(text, path)
 
 
 def parse(text: str, source: Path) -> PresharedKeys:

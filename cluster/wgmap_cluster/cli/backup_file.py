@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from wgmap.cli.progress import Progress
 from wgmap.errors import ConfigError
-from wgmap.inputs import read_file
+from wgmap.inputs import read_text
 from wgmap.wg import keyfile
 from wgmap.wg.keys import PrivateKey
 from wgmap_cluster.admin.backup import (
@@ -98,10 +98,7 @@ def read_peer_names(path: Path) -> list[str]:
 
     Lines that start with # are comments.
     """
-    try:
-        lines = read_file(path, MAX_REVOKE_BYTES).decode().splitlines()
-    except UnicodeDecodeError as error:
-        raise ConfigError(f"{path}: {error}") from error
+    lines = read_text(path, MAX_REVOKE_BYTES).splitlines()
     first_words = {line.split()[0] for line in lines if line.strip()}
     return sorted(word for word in first_words if not word.startswith("#"))
 

@@ -16,6 +16,7 @@ from wgmap.addresses import prefix_to_bytes
 from wgmap.errors import ConfigError
 from wgmap.identifiers import PackedPrefix
 from wgmap.protocol.grants import Service
+from wgmap.text import lookalike_hint
 from wgmap_cluster.policy.access import Access, Flow, has_public_addresses
 from wgmap_cluster.policy.rules import ANY_TAG, OWN, Document, Rule, RuleSet, Selector
 from wgmap_cluster.state.peer_spec import (
@@ -33,6 +34,7 @@ MAX_ITEMS = 128  # in one list
 MAX_SAME_KEYS = 8  # in the whole file
 # Whitespace within a line. Crossing lines, or backtracking, would take quadratic time.
 _GAP = r"[ \t]*+"
+_SPACE = re.compile(r"[\t\u00a0\u2000-\u200a\u3000]")  # which a comment may have
 _NAME = re.compile(NAME_PATTERN)
 _TAG = re.compile(TAG_PATTERN)
 _NETWORK = re.compile(r"[0-9A-Fa-f.:]+/[0-9]+")
@@ -99,12 +101,14 @@ class _Parser:
         for number, line in enumerate(self._text.split("\n"), 1):
             if len(line) > MAX_LINE:
                 raise ConfigError(f"line {number}: more than {MAX_LINE} characters; break it up")
-            if not line.removesuffix("\r").replace("\t", " ").isprintable():
+            if not _SPACE.sub(" ", line.removesuffix("\r")).isprintable():
                 raise ConfigError(f"line {number}: a character that cannot be printed")
         try:
             top = tomllib.loads(self._text)
         except ValueError as error:
-            raise ConfigError(f"not valid TOML: {error}") from error
+            raise ConfigError(
+                f"not valid TOML: {error}{lookalike_hint(self._text, str(error))}"
+            ) from error
         except RecursionError as error:
             raise ConfigError("not valid TOML: it is nested too deeply") from error
         for key, value in top.items():

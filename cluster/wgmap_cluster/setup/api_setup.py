@@ -16,8 +16,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
 from wgmap.addresses import Endpoint, HostPort, literal_address
-from wgmap.config import load, parse, to_toml
+from wgmap.config import MAX_FILE_BYTES, parse, to_toml
 from wgmap.errors import ConfigError
+from wgmap.inputs import read_text
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.listeners import self_signed
 
@@ -70,12 +71,13 @@ def prepare(
 
 
 def _prepare(path: Path, listen: Endpoint | None, hosts: Sequence[str], *, extend: bool) -> Opened:
-    config = load(path, ServerConfig)
+    text = read_text(path, MAX_FILE_BYTES)
+    config = parse(text, ServerConfig, str(path))
     wanted = hosts or [endpoint.host for endpoint in config.server.endpoints]
-    section = b""
+    section = ""
     if config.admin.listen is None:
         section = _section(path.absolute().parent, listen or _default_listen(wanted))
-        config = parse(path.read_bytes() + section, ServerConfig, f"{path} with a new [admin]")
+        config = parse(text + section, ServerConfig, f"{path} with a new [admin]")
     admin = config.admin
     assert admin.listen and admin.certificate and admin.key, "they go together"  # noqa: PT018
     if listen not in (None, admin.listen):
@@ -97,8 +99,9 @@ def _prepare(path: Path, listen: Endpoint | None, hosts: Sequence[str], *, exten
         all_hosts = [*_hosts_in(certificate), *missing]
         certificate = _replace_certificate(config, all_hosts, admin.certificate, admin.key)
     if section:
-        with path.open("ab") as file:  # Appending keeps the operator's comments.
-            file.write(section)
+        with path.open("r+b") as file:  # It keeps its comments and its owner, and is now UTF-8.
+            file.write((text + section).encode())
+            file.truncate()
     pem = certificate.public_bytes(Encoding.PEM).decode()
     is_changed = bool(section) or is_new or is_extended
     return Opened(config, admin.listen, pem, _hosts_in(certificate), is_changed)
@@ -114,9 +117,9 @@ def _default_listen(hosts: Sequence[str]) -> Endpoint:
     return Endpoint(ip_address(_ANY_ADDRESS[version]), PORT)
 
 
-def _section(directory: Path, listen: Endpoint) -> bytes:
+def _section(directory: Path, listen: Endpoint) -> str:
     files = {"certificate": str(directory / "api.crt"), "key": str(directory / "api.key")}
-    return b"\n" + to_toml({"admin": {"listen": str(listen), **files}}).encode()
+    return "\n" + to_toml({"admin": {"listen": str(listen), **files}})
 
 
 def _write_certificate(config: ServerConfig, hosts: Sequence[str], path: Path, key: Path) -> None:

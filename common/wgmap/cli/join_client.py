@@ -29,6 +29,7 @@ from wgmap.addresses import Endpoint, control_address, host_prefix
 from wgmap.cli.output import list_in_words
 from wgmap.clock import now
 from wgmap.errors import ConfigError, UnavailableError
+from wgmap.inputs import STANDARD_INPUT, read_text
 from wgmap.lisp.codec import MAX_DATAGRAM
 from wgmap.lisp.messages import LISP_PORT
 from wgmap.net.errors import NetworkError
@@ -63,6 +64,7 @@ PASTE_GAP_S = 0.1  # The lines of one paste follow each other within this time.
 ATTEMPT_TIMEOUTS_S = (1.0, 2.0, 3.0, 4.0, 2 * ANSWER_TIMEOUT_S)
 ATTEMPTS_BEFORE_SEARCH = 2
 HEDGE_S = 0.15  # How long to wait for a server before asking the next.
+MAX_INPUT_BYTES = 4 * MAX_INPUT  # in any encoding
 NO_QUORUM = "the map servers have no quorum; nothing was changed, try again later"
 
 
@@ -75,7 +77,7 @@ def read_invitation(source: str) -> Invitation:
         sys.stderr.write(f"Paste the invitation (`{source}` prints one) and press Enter:\n")
         text = _read_paste()
     else:
-        text = sys.stdin.read(MAX_INPUT + 1)
+        text = read_text(STANDARD_INPUT, MAX_INPUT_BYTES)
     if not text.strip():
         raise ConfigError(f"no invitation came in; did `{source}` fail?")
     return parse_invitation(text)

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from wgmap.errors import ConfigError
 from wgmap.files import sync_directory
+from wgmap.inputs import decode
 from wgmap.wg.keys import PrivateKey
 
 MAX_BYTES = 4096
@@ -21,8 +22,8 @@ def load(path: Path) -> PrivateKey:
     try:
         with path.open("rb") as file:
             check_mode(path, os.fstat(file.fileno()))
-            text = file.read(MAX_BYTES).decode("ascii")
-        return PrivateKey.parse(text)
+            content = file.read(MAX_BYTES)
+        return PrivateKey.parse(decode(content, str(path)))
     except OSError as error:
         msg = f"{path}: {error.strerror}"
         raise ConfigError(msg) from error

@@ -4,10 +4,12 @@ import io
 from pathlib import Path
 
 import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
 
 from wgmap import config
 from wgmap.errors import ConfigError
-from wgmap.inputs import STANDARD_INPUT, read_file, read_lines
+from wgmap.inputs import STANDARD_INPUT, decode, read_file, read_first_line
 
 ENDLESS = Path("/dev/zero")
 
@@ -15,18 +17,37 @@ ENDLESS = Path("/dev/zero")
 def test_an_endless_file_is_refused_with_the_limit():
     with pytest.raises(ConfigError, match=r"^/dev/zero: over 100 bytes$"):
         read_file(ENDLESS, 100)
-    with pytest.raises(ConfigError, match=r"^/dev/zero: line 1: longer than 100 bytes$"):
-        list(read_lines(ENDLESS, 100))
+    with pytest.raises(ConfigError, match=r"^/dev/zero: this is not text"):
+        read_first_line(ENDLESS, 100)
 
 
-@pytest.mark.parametrize("end", [b"\n", b"\r\n"])
-def test_the_end_of_a_line_does_not_count_towards_its_limit(monkeypatch, end):
-    typed = io.BytesIO(end.join((b"123", b"", b"456", b"7890")))
-    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(typed))
-    lines = read_lines(STANDARD_INPUT, 3)
-    assert [next(lines) for _ in range(3)] == [b"123", b"", b"456"]
-    with pytest.raises(ConfigError, match=r"^the input: line 4: longer than 3 bytes$"):
-        next(lines)
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("end", ["", "\n", "\r\n", "\n456\n"])
+def test_the_end_of_a_line_does_not_count_towards_its_limit(monkeypatch, end, encoding):
+    def read(text):
+        monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(text.encode(encoding))))
+        return read_first_line(STANDARD_INPUT, 3)
+
+    assert read("123" + end) == "123"
+    with pytest.raises(ConfigError, match=r"^the input: line 1: longer than 3 bytes$"):
+        read("1234" + end)
+
+
+TEXTS = st.text(st.characters(codec="utf-8", exclude_characters="\0\ufeff"))
+GERMAN = st.lists(st.sampled_from(["Müller", "Straße", "Café", "1042", ";", "\r\n", "€", "Öz"]))
+
+
+@given(TEXTS, st.sampled_from(["utf-8", "utf-8-sig", "utf-16"]))
+@example("Ã©", "utf-8")
+@example("name;1\n" * 500 + "Müller", "utf-8")
+@example("+/v8-", "utf-8")
+def test_unicode_is_never_misread(text, encoding):
+    assert decode(text.encode(encoding), "file") == text
+
+
+@given(GERMAN.map(" ".join))
+def test_windows_1252_is_read(text):
+    assert decode(text.encode("cp1252"), "file") == text
 
 
 def test_a_missing_file_is_named(tmp_path):

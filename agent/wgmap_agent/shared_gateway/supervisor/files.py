@@ -115,7 +115,7 @@ def find_member(tenant: ListedTenant, seat: int) -> tuple[ListedMember, Identity
     if len(members) != 1:
         raise ConfigError(f"{_SOURCE} is invalid: it has {len(members)} members in this seat")
     # The servers choose no other settings.
-    return members[0], parse(members[0].identity.encode(), IdentityFile, _SOURCE)
+    return members[0], parse(members[0].identity, IdentityFile, _SOURCE)
 
 
 def _settings(identity: IdentityFile, domain: str, *, is_signed: bool) -> dict[str, Any]:

@@ -60,7 +60,7 @@ def _servers(listed: TenantList) -> list[HostPort]:
     """
     for member in (member for tenant in listed.tenants for member in tenant.members):
         with suppress(ConfigError):
-            identity = parse(member.identity.encode(), IdentityFile, "identity")
+            identity = parse(member.identity, IdentityFile, "identity")
             return [endpoint for server in identity.server for endpoint in server.info().endpoints]
     return []
 

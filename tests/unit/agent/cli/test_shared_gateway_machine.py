@@ -5,7 +5,7 @@ import io
 import json
 from ipaddress import ip_network
 from pathlib import Path
-from unittest.mock import MagicMock, Mock
+from unittest.mock import MagicMock, Mock, patch
 
 import msgspec
 import pytest
@@ -21,14 +21,13 @@ from wgmap_agent.shared_gateway.placement import worker_of
 from wgmap_agent.shared_gateway.supervisor import capacity, status
 from wgmap_agent.shared_gateway.supervisor.status import MachineStatus, TenantRow
 
+KEY = PrivateKey.generate()
 LIST_KEYS = "wgmap.net.nftables.nftsets.list_keys"
 
 
 @pytest.fixture
 def config(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Return the supervisor's configuration path, on a machine whose firewall forwards nothing."""
-    keys = f"{PrivateKey.generate().encode()}\n" * 2
-    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(keys.encode())))
     monkeypatch.setattr("os.geteuid", lambda: 0)
     monkeypatch.setattr("wgmap.net.nftables.closed_chains.find", lambda *_: "ip filter FORWARD")
     monkeypatch.setattr(LIST_KEYS, lambda *_: [])
@@ -44,7 +43,8 @@ def config(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def enable(config: Path, *options: str) -> int:
-    return main.main(["enable-shared-gateway", f"--config={config}", *options])
+    with patch("sys.stdin", io.TextIOWrapper(io.BytesIO(f"{KEY.encode()}\n".encode()))):
+        return main.main(["enable-shared-gateway", f"--config={config}", *options])
 
 
 def set_up(config: Path) -> None:
@@ -119,7 +119,7 @@ def test_disabling_writes_a_marker_file_and_enabling_removes_it(
     set_up(config)
     assert main.main(["disable-shared-gateway", f"--config={config}"]) == 0
     assert config.with_name("tenants.disabled").exists()
-    assert main.main(["enable-shared-gateway", f"--config={config}"]) == 0
+    assert enable(config) == 0
     assert not config.with_name("tenants.disabled").exists()
 
 

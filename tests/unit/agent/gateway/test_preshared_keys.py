@@ -50,12 +50,10 @@ def test_an_empty_file_is_refused(file: Path, content: bytes) -> None:
         preshared_keys.load(file)
 
 
-def test_a_file_from_windows_gives_the_same_keys_or_names_its_encoding(file: Path) -> None:
-    file.write_text(f"{PHONE}\t{SECRET}\r\n", "utf-8-sig")
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_a_file_from_windows_gives_the_same_keys(file: Path, encoding: str) -> None:
+    file.write_text(f"{PHONE}\t{SECRET}\r\n", encoding)
     assert preshared_keys.load(file) == KEYS
-    file.write_text(f"{PHONE}\t{SECRET}\r\n", "utf-16")
-    with pytest.raises(PresharedKeysError, match="not UTF-8"):
-        preshared_keys.load(file)
 
 
 def test_the_status_counts_the_devices_with_a_key(file: Path) -> None:

@@ -172,7 +172,7 @@ def test_join_refuses_before_it_uses_the_invitation(
     member = InvitedServer(key(1), (HostPort("127.0.0.1", 9),), 1)
     network = 0xFD77_676D_6170_0000
     invitation = Invitation(bytes(16), 0, 1, network, (member,), server=invited)
-    monkeypatch.setattr("sys.stdin", io.StringIO(invitation.write()))
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(invitation.write().encode())))
     assert run(state, "join") != 0
     assert advice in capsys.readouterr().err
     assert files(state.parent) == before

@@ -76,7 +76,7 @@ def test_systemd_is_notified_and_its_absence_is_no_error(
 
 def config(state: Path, text: str = "") -> ServerConfig:
     head = f'[server]\nname = "ms1"\nstate_dir = "{state}"\n'
-    return parse((head + text).encode(), ServerConfig, "server.toml")
+    return parse(head + text, ServerConfig, "server.toml")
 
 
 def founded(state: Path) -> ServerConfig:

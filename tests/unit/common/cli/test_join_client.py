@@ -52,7 +52,8 @@ def test_the_prompt_waits_for_the_last_line_of_a_wrapped_invitation(keyboard, mo
 
 
 def test_an_endless_text_is_refused_with_the_limit(monkeypatch) -> None:
-    monkeypatch.setattr("sys.stdin", io.StringIO(WRAPPED + " " * join_client.MAX_INPUT))
+    padded = WRAPPED + " " * join_client.MAX_INPUT
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(padded.encode())))
     with pytest.raises(ConfigError, match="more than 65,536 characters"):
         join_client.read_invitation("wgmap invite")
 
