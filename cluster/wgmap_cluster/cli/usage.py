@@ -1,5 +1,7 @@
 """``wgmap usage``: traffic accounting for tenants and devices, in bytes."""
 
+import codecs
+import sys
 from typing import Any
 
 import click
@@ -8,27 +10,29 @@ from wgmap.cli.api_client import Client
 from wgmap.cli.output import format_size
 from wgmap.cli.program import wants_json
 from wgmap.errors import ConfigError
+from wgmap.text import escape_controls
 from wgmap_cluster.cli.command import Report, given, tenant_filter, with_client
 from wgmap_cluster.cli.paging import fetch_rows, page_options, search_option
 from wgmap_cluster.cli.tables import Row, format_table
 
-TENANT_FIELDS = (
-    "tenant",
-    "gateway_in",
-    "gateway_out",
-    "exit_in",
-    "exit_out",
-    "relay_in",
-    "relay_out",
-    "other_in",
-    "other_out",
+TOTAL_FIELDS = (
+    *("tenant", "to_bill", "gateway_in", "gateway_out", "host_in", "host_out"),
+    *("relay_in", "relay_out", "exit_in", "exit_out", "other_in", "other_out"),
 )
+MONTH_FIELDS = ("month", "tenant", "to_bill", "hosts", "devices", "deleted", "description")
 DEVICE_FIELDS = ("device", "tenant", "reported_in", "reported_out", "reported_by")
-TENANT_NOTICE = "bill GATEWAY and RELAY; these are running totals, so subtract the last reading"
+TOTAL_NOTICE = "these are running totals; for a bill, use --month YYYY-MM"
 DEVICE_NOTICE = "do not bill these: gateways report them, and start at 0 after a failover"
+_SIZES = ("_in", "_out", "to_bill")  # the ends of the names of fields that count bytes
 
 
 @click.command()
+@click.option(
+    "--month",
+    metavar="YYYY-MM",
+    help="Show one month (UTC), with deleted tenants: this one, or one of the 13 before it.",
+)
+@click.option("--csv", "as_csv", is_flag=True, help="Print all rows as CSV, for a spreadsheet.")
 @click.option(
     "--devices",
     is_flag=True,
@@ -38,34 +42,54 @@ DEVICE_NOTICE = "do not bill these: gateways report them, and start at 0 after a
 @search_option("a tenant's name or description")
 @page_options
 @with_client
-def usage(client: Client, tenant: str | None, *, devices: bool, **paging: Any) -> Report:
+def usage(
+    client: Client, tenant: str | None, *, as_csv: bool, devices: bool, **query: Any
+) -> Report | None:
     """Show each tenant's traffic, for billing.
 
-    Bill GATEWAY (devices on a shared gateway) and RELAY (hosts without a direct path). EXIT is the
-    Internet traffic of a shared gateway; that of devices is already in GATEWAY. Do not bill OTHER,
-    because unauthenticated senders can add to it.
-
-    The totals only grow, so a month's traffic is the difference between two readings. "In" is
-    towards the operator's machines. --json has the exact numbers, of all tenants.
+    TO BILL is what your shared gateways and relays have exchanged with the tenant's devices and
+    hosts. Without --month, the numbers are totals since the tenant was added. "In" is towards your
+    machines. --csv and --json have the exact numbers.
     """
     if devices:
-        if given(paging):
-            raise ConfigError("--search, --limit and --after cannot be combined with --devices")
+        if given(query) or as_csv:
+            raise ConfigError("--devices can be combined only with --tenant")
         rows = client.get("/v1/usage/devices", given({"tenant": tenant}))
         advice = "" if wants_json() else DEVICE_NOTICE
         return Report(rows, _format(rows, DEVICE_FIELDS), notice=advice)
-    rows, more = fetch_rows(client, "/v1/usage", {"tenant": tenant, **paging})
-    advice = "" if wants_json() else TENANT_NOTICE
-    return Report(rows, _format(rows, TENANT_FIELDS), notice=advice, more=more)
+    if as_csv:
+        if wants_json() or (query["limit"], query["after"]) != (None, None):
+            raise ConfigError("--csv cannot be combined with --json, --limit or --after")
+        _print_csv(client, given({"tenant": tenant, **query}))
+        return None
+    rows, more = fetch_rows(client, "/v1/usage", {"tenant": tenant, **query})
+    if query["month"] is None:
+        advice = "" if wants_json() else TOTAL_NOTICE
+        return Report(rows, _format(rows, TOTAL_FIELDS), notice=advice, more=more)
+    late = {row["since"] for row in rows if "-01T00:00:00" not in row["since"]}
+    warnings = [f"this first month lacks the bytes before {since}" for since in late]
+    return Report(rows, _format(rows, MONTH_FIELDS), warnings=warnings, more=more)
+
+
+def _print_csv(client: Client, query: dict[str, Any]) -> None:
+    """Print the server's file as it arrives, in UTF-8 whatever the locale."""
+    output = sys.stdout.buffer
+    rest = ""
+    for text in codecs.iterdecode(client.receive("/v1/usage/csv", query), "utf-8", "replace"):
+        client.progress.stop()
+        *lines, rest = (rest + text).split("\r\n")
+        output.write("".join(f"{escape_controls(line)}\r\n" for line in lines).encode())
+    output.flush()
 
 
 def _format(rows: list[Row], fields: tuple[str, ...]) -> str:
     columns = {field.replace("_", " "): field for field in fields}
-    return format_table(map(_with_units, rows), columns)
+    return format_table((_with_units(row, fields) for row in rows), columns)
 
 
-def _with_units(row: Row) -> Row:
+def _with_units(row: Row, fields: tuple[str, ...]) -> Row:
+    values = {field: row.get(field) for field in fields}
     return {
-        field: format_size(value) if isinstance(value, int) else value
-        for field, value in row.items()
+        field: format_size(value) if field.endswith(_SIZES) and value is not None else value
+        for field, value in values.items()
     }

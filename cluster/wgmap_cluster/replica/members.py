@@ -5,7 +5,7 @@ so a promotion never crosses a removal, and a new leader finishes what its prede
 
 - A server that joins gets a row first, which gives it the tunnels that it needs to catch up.
 - A retiring server keeps its row until it has lost its vote, because the others must reach it for
-  as long as it votes.
+  as long as it votes. It keeps its vote until it has reported the bytes that it has relayed.
 
 On etcd there are no votes, so only the second step is left: the leader deletes the row.
 """
@@ -17,6 +17,7 @@ from ipaddress import ip_address
 from pathlib import Path
 
 from wgmap.addresses import Endpoint
+from wgmap.clock import now
 from wgmap_cluster.log.interface import Outcome, ReplicatedLog
 from wgmap_cluster.log.voters import Member, VoterChangeError, Voters, voter_names
 from wgmap_cluster.membership import membership_file
@@ -24,11 +25,13 @@ from wgmap_cluster.membership.membership_file import SavedMembership
 from wgmap_cluster.state.commands import Command, RemoveServer
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Server
+from wgmap_cluster.stream.notes import ServerNote, connected_notes
 from wgmap_cluster.stream.proposer import Proposer
 from wgmap_cluster.stream.watch import follow
 
 ROUND_PAUSE_S = 0.1
 ATTEMPT_TIMEOUT_S = 1.0
+USAGE_WAIT_S = 10.0  # for the last report of a retiring server, which needs about a second
 
 
 def member_of(server: Server, raft_port: int) -> Member:
@@ -39,14 +42,16 @@ def member_of(server: Server, raft_port: int) -> Member:
 class MemberKeeper:
     """On the leader, promotes new servers to Raft voters, and removes retiring servers."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913
         self,
         machine: Machine,
         log: ReplicatedLog,
         voters: Voters | None,
         proposer: Proposer,
         propose: Callable[[Command], Awaitable[None]],
+        *,
         raft_port: int,
+        own_note: Callable[[], ServerNote],
     ) -> None:
         """``propose`` makes one attempt at a command; a failure is retried in the next round."""
         self._machine = machine
@@ -55,6 +60,9 @@ class MemberKeeper:
         self._proposer = proposer
         self._propose = propose
         self._raft_port = raft_port
+        self._own_note = own_note
+        # By a retiring server's row: an index of the log that has the row, and the end of the wait.
+        self._usage_waits: dict[Server, tuple[int, float]] = {}
 
     async def run(self) -> None:
         """Reconcile the Raft members with the table of servers, periodically until cancelled."""
@@ -73,6 +81,8 @@ class MemberKeeper:
 
     async def _change(self, server: Server) -> None:
         voters = self._voters
+        if server.retiring and self._awaits_usage(server):
+            return
         if voters is None:
             await self._delete_row(server)
         elif not server.retiring:
@@ -84,6 +94,14 @@ class MemberKeeper:
             removal = await voters.remove_member(server.name, ATTEMPT_TIMEOUT_S)
             if removal.outcome is Outcome.APPLIED:
                 await self._delete_row(server)
+
+    def _awaits_usage(self, server: Server) -> bool:
+        """Return whether a retiring server runs, and may still report relayed bytes."""
+        start = self._machine.index, now() + USAGE_WAIT_S
+        index, deadline = self._usage_waits.setdefault(server, start)
+        notes = connected_notes(self._log.status()) | {self._proposer.name: self._own_note()}
+        note = notes.get(server.name)
+        return note is not None and now() < deadline and (note.applied < index or note.owes_usage)
 
     async def _delete_row(self, server: Server) -> None:
         await self._propose(RemoveServer(server.name, self._proposer.origin()))

@@ -5,7 +5,8 @@ outlive a tenant whose number is used again. Only their growth between two sampl
 doubt is resolved in the tenant's favour.
 
 ``UsageSchedule`` says when a sum goes to the log. A suspended tenant's is due at once, because its
-deletion may follow, and waits for it (``ServerNote.owes_usage``). Nothing here does I/O.
+deletion may follow, and waits for it (``ServerNote.owes_usage``). So does the removal of this
+server, for all sums. Nothing here does I/O.
 """
 
 import secrets
@@ -14,7 +15,7 @@ from typing import NamedTuple
 
 from wgmap.identifiers import TenantId
 from wgmap.protocol.usage_schedule import UsageSchedule, report_interval_s
-from wgmap_cluster.state.commands import MAX_READINGS, Reading, RecordUsage
+from wgmap_cluster.state.commands import FITTING_READINGS, Reading, RecordUsage
 from wgmap_cluster.state.machine import MAX_ROWS, Machine
 from wgmap_cluster.state.rows import EPOCH_ID_BYTES, Tenant, Traffic
 
@@ -77,8 +78,8 @@ class RelayUsage:
 
     def commands(self, tenants: list[TenantId]) -> Iterator[RecordUsage]:
         """Yield the commands that record some tenants' sums, each from the state at that time."""
-        for start in range(0, len(tenants), MAX_READINGS):
-            if readings := tuple(self._readings(tenants[start : start + MAX_READINGS])):
+        for start in range(0, len(tenants), FITTING_READINGS):
+            if readings := tuple(self._readings(tenants[start : start + FITTING_READINGS])):
                 yield RecordUsage(self._source, readings)
 
     def on_recorded(self, command: RecordUsage) -> None:

@@ -38,7 +38,7 @@ class EventIndex:
                 del self._newest[old.tenant]
         if new is None:
             return
-        if old is not None:  # Only ``event_expiry`` writes an event again.
+        if old is not None:  # Only ``event_expiry`` and ``erasure`` write an event again.
             _shrink(self._table)
             _shrink(self.by_serial)
         self.last_number = max(self.last_number, new.number)

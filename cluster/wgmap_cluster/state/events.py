@@ -50,6 +50,7 @@ _EVENT_OF_AUDIT_ACTION = {
     "suspend tenant": "tenant suspended",
     "resume tenant": "tenant resumed",
     "delete tenant": "tenant deleted",
+    "erase tenant": "tenant erased",
     "add gateway": "gateway added",
     "set gateway": "gateway changed",
     "delete gateway": "gateway deleted",
@@ -57,6 +58,7 @@ _EVENT_OF_AUDIT_ACTION = {
     "revoke token": "token revoked",
     "resume token": "token resumed",
     "set tenant": "tenant changed",
+    "renew certificates": "certificates renewed",
     "apply policy": "policy applied",
     "remove policy": "policy removed",
     "restore": "restored",
@@ -135,6 +137,8 @@ def _changes(state: State, command: commands.Command, rows: Sequence[Row]) -> It
     match command:
         case commands.RestoreRows():
             return iter(())  # These rows come from a backup, so their events are long past.
+        case commands.EraseTenant():
+            return _audited_changes([row for row in rows if _is_of_cluster(row)])
         case commands.Register():
             return _mapping_changes(state, rows, command.wall_s, "withdrawn")
         case commands.Expire():
@@ -143,6 +147,10 @@ def _changes(state: State, command: commands.Command, rows: Sequence[Row]) -> It
             return _presence_changes(state, rows, command.wall_s)
         case _:
             return _audited_changes(rows)
+
+
+def _is_of_cluster(row: Row) -> bool:
+    return isinstance(row, Audit) and row.tenant is None
 
 
 def _audited_changes(rows: Sequence[Row]) -> Iterator[_Change]:

@@ -31,8 +31,11 @@ def require(state: State, needed: int) -> None:
 
 
 def check_command(state: State, command: commands.Command) -> None:
-    """Raise RefusedError if a command is newer than the cluster's format, unless it raises that."""
-    if not isinstance(command, commands.ConfirmUpgrade):
+    """Raise RefusedError if a command is newer than the cluster's format, and needs that one.
+
+    Commands are not stored, so one that writes only older rows does not end the way back.
+    """
+    if not isinstance(command, commands.ConfirmUpgrade | commands.RenewCertificates):
         require(state, commands.version_of(command))
 
 

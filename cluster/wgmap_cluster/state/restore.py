@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from wgmap.identifiers import DEFAULT_TENANT
-from wgmap_cluster.state import capacity, commands, groups, peers
+from wgmap_cluster.state import billing, capacity, commands, groups, peers
 from wgmap_cluster.state.audit import record
 from wgmap_cluster.state.commands import Applied, Reason, RefusedError, check
 from wgmap_cluster.state.prefixes import text
@@ -19,7 +19,9 @@ from wgmap_cluster.state.rows import (
     DEFAULT_TENANT_ROW,
     Allocation,
     Audit,
+    Billing,
     Cluster,
+    DeletedTenant,
     Epoch,
     Event,
     Gateway,
@@ -55,6 +57,7 @@ RESTORED_FIELDS = (
     "last_revocation",
     "last_audit",
     "version_floor",
+    "calendar",
 )
 
 
@@ -92,6 +95,7 @@ def begin(state: State, command: commands.RestoreBegin) -> Applied:
         raise RefusedError(Reason.INVALID, detail)
     begun = replace(cluster, restoring=command.digest, restored=0)
     replaced: list[Row] = [*state.audit.values(), *state.cluster_keys.values()]
+    replaced += [*state.billing.values(), *state.deleted_tenants.values()]
     return Applied((*map(tombstone, replaced), begun), 0)
 
 
@@ -157,7 +161,7 @@ def _validate_rows(state: State, data: bytes) -> Iterator[Row]:
         yield row
 
 
-def _check(row: Row) -> None:
+def _check(row: Row) -> None:  # noqa: C901  # a case for each table
     """Check that a row is well formed and may be in a backup; raises ValueError."""
     match row:
         case Peer():
@@ -176,6 +180,8 @@ def _check(row: Row) -> None:
             check(prefixes=(row.prefix,))
         case Registration(data_key=key) | SigningKey(secret=key):
             check(keys=(key,))
+        case Billing(months=months) | DeletedTenant(months=months):
+            billing.decode_months(months)
         case (
             Audit()
             | Allocation()

@@ -7,9 +7,11 @@ from collections.abc import Callable, Mapping
 
 from wgmap_cluster.state import (
     audit,
+    billing,
     cluster,
     cluster_keys,
     commands,
+    erasure,
     event_expiry,
     formats,
     gateways,
@@ -59,6 +61,7 @@ RULES: Mapping[type, Callable[..., Applied]] = {
     commands.SetTenant: tenants.set_tenant,
     commands.SuspendTenant: suspension.suspend_tenant,
     commands.DeleteTenant: tenants.delete_tenant,
+    commands.EraseTenant: erasure.erase_tenant,
     commands.AddGateway: gateways.add_gateway,
     commands.SetGateway: gateways.set_gateway,
     commands.DeleteGateway: gateways.delete_gateway,
@@ -73,6 +76,7 @@ RULES: Mapping[type, Callable[..., Applied]] = {
     commands.SetPolicy: policies.set_policy,
     commands.Enrol: peers.enrol,
     commands.SetPeer: peers.set_peer,
+    commands.RenewCertificates: signed_tenants.renew_certificates,
     commands.RecordReports: peers.record_reports,
     commands.Revoke: life_cycle.revoke,
     commands.SetSuspended: life_cycle.set_suspended,
@@ -84,6 +88,7 @@ RULES: Mapping[type, Callable[..., Applied]] = {
     commands.DropEvents: event_expiry.drop_events,
     commands.SetPresence: presence.set_presence,
     commands.RecordUsage: usage.record_usage,
+    commands.CloseMonth: billing.close_month,
     commands.RestoreBegin: restore.begin,
     commands.RestoreRows: restore.rows,
     commands.RestoreEnd: restore.end,
@@ -117,6 +122,7 @@ def decide(state: State, command: commands.Command) -> Applied:
         placements.check_rows(state, applied.rows, by_tenant=tenant is not None)
     if origin is not None:  # The other commands come from agents, servers or a backup.
         signed_tenants.check_rows(state, applied.rows, origin)
+        applied = billing.keep_peaks(state, applied)
     if not state.cluster.restoring:  # A backup may have a tenant whose limit was lowered.
         # Sites follow after the checks above, which would refuse this change of a group.
         applied = sites.follow(state, applied, by_tenant=tenant is not None)

@@ -1,4 +1,4 @@
-"""Refuses the changes which the hosts of a signed tenant would reject.
+"""Renews a signed tenant's certificates, and refuses the changes which its hosts would reject.
 
 A tenant is *signed* while one of its peers or open invitations has a certificate. Servers do not
 verify certificates, so these checks only prevent mistakes, and no host relies on them.
@@ -7,14 +7,34 @@ verify certificates, so these checks only prevent mistakes, and no host relies o
 
 from collections.abc import Iterable
 
+from msgspec.structs import replace
+
 from wgmap.identifiers import PackedPrefix, PeerNumber, TenantId
-from wgmap_cluster.state.commands import Origin, Reason, RefusedError
+from wgmap_cluster.state.audit import record
+from wgmap_cluster.state.commands import Applied, Origin, Reason, RefusedError, RenewCertificates
 from wgmap_cluster.state.prefixes import is_covered, text
 from wgmap_cluster.state.rows import Invitation, Peer, Role, Row, Tenant
 from wgmap_cluster.state.state import State
 
 WITH_KEY = "with its signing directory in $WGMAP_TRUST (docs/reference/signing.md)"
 _ADDING_COMMANDS = {"host": "invite", "group": "group add", "device": "device add"}
+
+
+def renew_certificates(state: State, command: RenewCertificates) -> Applied:
+    """Replace the certificates of the listed signed peers that are still at their revisions."""
+    rows: dict[PeerNumber, Peer] = {}
+    for renewed in command.peers:
+        peer = state.peers.get(renewed.number)
+        if peer is None or peer.revoked or not (peer.spec.certificate and renewed.certificate):
+            continue
+        if (peer.tenant, peer.revision) == (command.tenant, renewed.revision):
+            spec = replace(peer.spec, certificate=renewed.certificate)
+            rows[peer.number] = replace(peer, spec=spec, revision=peer.revision + 1)
+    if not rows:
+        return Applied(subjects=0)
+    label = state.tenant_label(command.tenant)
+    entry = "renew certificates", label, f"{len(rows)} peers", command.tenant
+    return Applied((*rows.values(), *record(state, command.origin, entry)), len(rows))
 
 
 def check_rows(state: State, rows: Iterable[Row], origin: Origin) -> None:

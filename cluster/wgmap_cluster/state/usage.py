@@ -19,7 +19,7 @@ from msgspec.structs import asdict, astuple
 
 from wgmap.identifiers import TenantId
 from wgmap_cluster.state.commands import (
-    MAX_READINGS,
+    FITTING_READINGS,
     MAX_SERVERS,
     Applied,
     Origin,
@@ -42,6 +42,18 @@ def totals_of(state: State, tenant: TenantId) -> Traffic:
     return state.usage.get(tenant, Usage(tenant)).totals
 
 
+def to_bill(traffic: Traffic) -> int:
+    """Return the bytes that the operator's machines have exchanged with a tenant's own peers.
+
+    The exit's bytes are in those already, and anybody can add to the others.
+    """
+    return (
+        (traffic.gateway_in + traffic.gateway_out)
+        + (traffic.host_in + traffic.host_out)
+        + (traffic.relay_in + traffic.relay_out)
+    )
+
+
 def describe_totals(state: State, tenant: TenantId) -> str:
     """Format the totals that are not 0, for the audit trail."""
     totals = asdict(totals_of(state, tenant))
@@ -53,8 +65,8 @@ def usage_commands(
 ) -> Iterator[RecordUsage]:
     """Yield the ``RecordUsage`` commands for a machine's byte counters, except unchanged ones."""
     news = [reading for reading in readings if _is_news(state, reading)]
-    for start in range(0, len(news), MAX_READINGS):
-        yield RecordUsage(source, tuple(news[start : start + MAX_READINGS]), origin)
+    for start in range(0, len(news), FITTING_READINGS):
+        yield RecordUsage(source, tuple(news[start : start + FITTING_READINGS]), origin)
 
 
 def record_usage(state: State, command: RecordUsage) -> Applied:
@@ -81,7 +93,7 @@ def _is_news(state: State, reading: Reading) -> bool:
     if state.tenant(reading.tenant) is None:
         return False
     epoch = state.epochs.get((reading.tenant, reading.epoch))
-    return _excess(reading.traffic, epoch.counted if epoch else Traffic()) != Traffic()
+    return excess_over(reading.traffic, epoch.counted if epoch else Traffic()) != Traffic()
 
 
 def _add_readings(
@@ -99,15 +111,17 @@ def _add_readings(
     for reading in readings:
         old = epochs.get(reading.epoch)
         counted = old.counted if old else Traffic()
-        excess = _excess(reading.traffic, counted)
+        excess = excess_over(reading.traffic, counted)
         if command.origin is not None:
             idle_since_s = _idle_since_s(state, tenant, epochs.values(), command)
             carried_s = idle_since_s + ceil(max(astuple(excess)) / LINK_BYTES_PER_S)
             if carried_s > command.wall_s:
                 return []
             carried_s = max(carried_s, command.wall_s - SLACK_S)
-        usage = Usage(tenant, _sum(usage.totals, excess), usage.readings + 1)
-        new = Epoch(tenant, reading.epoch, source, _sum(counted, excess), usage.readings, carried_s)
+        usage = Usage(tenant, sum_of(usage.totals, excess), usage.readings + 1)
+        new = Epoch(
+            tenant, reading.epoch, source, sum_of(counted, excess), usage.readings, carried_s
+        )
         epochs[new.id] = new
         rows.append(new)
         if displaced := _displaced(epochs.values(), source):
@@ -145,11 +159,13 @@ def _displaced(epochs: Collection[Epoch], source: str) -> Epoch | None:
     return min(epochs, key=_BY_LAST_GROWTH) if len(epochs) > MAX_EPOCHS else None
 
 
-def _excess(traffic: Traffic, counted: Traffic) -> Traffic:
+def excess_over(traffic: Traffic, counted: Traffic) -> Traffic:
+    """Return by how many bytes each counter is above another reading, or else 0."""
     pairs = zip(astuple(traffic), astuple(counted), strict=True)
     return Traffic(*(max(0, new - old) for new, old in pairs))
 
 
-def _sum(first: Traffic, second: Traffic) -> Traffic:
+def sum_of(first: Traffic, second: Traffic) -> Traffic:
+    """Return the sum of each counter."""
     pairs = zip(astuple(first), astuple(second), strict=True)
     return Traffic(*(min(sum(pair), MAX_TOTAL) for pair in pairs))

@@ -43,7 +43,8 @@ class ServerNote(msgspec.Struct, frozen=True, array_like=True):
     backup_time: int | None = None  # ``state_dir.backup_time``; None if backups are switched off
     encrypts_backups: bool = False  # whether ``backup.encrypt_to`` is set
     is_userspace: bool = False  # whether its control tunnels use wireguard-go
-    owes_usage: bool = False  # whether the log lacks bytes that it relayed for a suspended tenant
+    # Whether the log lacks bytes that it relayed for a suspended tenant, or before it was retired.
+    owes_usage: bool = False
     silent_responders: tuple[str, ...] = ()  # those of several that are down, hung or loading
     unconfirmed: tuple[UnconfirmedHost, ...] = ()  # a few that are overdue, and can be reached
 
@@ -106,6 +107,11 @@ class ClusterTime:
     def deadline(self, valid_s: int) -> int:
         """Return the Unix time at which a token or invitation that is created now expires."""
         return round(median_low(self._clocks())) + valid_s
+
+    def month(self) -> int:
+        """Return the month of the calendar (UTC), as ``rows.Month`` counts it."""
+        today = datetime.fromtimestamp(self.unix_time(), UTC)
+        return 12 * today.year + today.month - 1
 
     def isoformat(self, timespec: str = "seconds") -> str:
         """Return the time as in RFC 3339."""

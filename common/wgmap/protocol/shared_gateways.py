@@ -184,6 +184,8 @@ class TenantBytes(Struct, frozen=True):
     exit_out: ByteCount = 0
     other_in: ByteCount = 0
     other_out: ByteCount = 0
+    host_in: ByteCount = 0  # of the tunnels to hosts; these two are also in the two before
+    host_out: ByteCount = 0
 
 
 class SeatReport(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):

@@ -134,13 +134,14 @@ async def json_of(cluster: Cluster | None, *arguments: str) -> Any:
     return json.loads(ended.out)
 
 
-class _Terminal(io.StringIO):
+class _Terminal(io.BytesIO):
     def isatty(self) -> bool:
         return True
 
 
 def _called(arguments: Sequence[str], environment: Mapping[str, str], on_terminal: bool) -> Ended:
-    out = _Terminal() if on_terminal else io.StringIO()
+    written = _Terminal() if on_terminal else io.BytesIO()
+    out = io.TextIOWrapper(written, encoding="utf-8", newline="", write_through=True)
     err = io.StringIO()
     with (
         mock.patch.dict(os.environ, environment, clear=True),
@@ -148,4 +149,4 @@ def _called(arguments: Sequence[str], environment: Mapping[str, str], on_termina
         redirect_stderr(err),
     ):
         code = main(arguments)
-    return Ended(code, out.getvalue(), err.getvalue())
+    return Ended(code, written.getvalue().decode(), err.getvalue())

@@ -43,7 +43,8 @@ from wgmap_agent.shared_gateway.addresses import (
     link_of,
 )
 
-COUNTERS = "gateway_in", "gateway_out", "exit_in", "exit_out", "other_in", "other_out"
+_ADMITTING = "gateway_in", "gateway_out", "exit_in", "exit_out", "other_in", "other_out"
+COUNTERS = *_ADMITTING, "host_in", "host_out"  # A packet of the last two also counts as "other".
 UNANSWERED = "unanswered"  # the set of closed addresses to which a handshake's answer was dropped
 UNANSWERED_S = 3600  # after the last drop
 _MAX_UNANSWERED = 1024
@@ -144,7 +145,7 @@ def render(
         + _exit_chains(machine, closed)
         + _resolver_chains(machine.resolvers)
         + connections.chains(f"{LINK_PREFIX}*", [_EXIT_SENDERS], (), limits)
-        + "".join(map(_counting_chain, COUNTERS))
+        + "".join(map(_counting_chain, _ADMITTING))
         + chain("admit", f"meta mark set meta mark | {_ADMITTED:#x} accept")
         + base_chain(
             "forward",
@@ -333,12 +334,18 @@ def _in_session(index: str) -> str:
 def _tunnel_chains(port: str, shares: Shares) -> str:
     """Return the rate-limiting chains for a tenant's port "data" or "control".
 
-    A flood of unauthenticated packets does not block the handshakes that the tenant initiates.
+    A flood of unauthenticated packets does not block the handshakes that the tenant initiates. Only
+    the data of a session at the data port counts as the traffic of hosts.
     """
+
+    def count(way: str) -> list[str]:
+        of_hosts = [f"{_IS_DATA} {_count(f'host_{way}')}"] if port == "data" else []
+        return [*of_hosts, f"goto count_other_{way}"]
+
     return (
-        _share_chain(f"{port}_in", shares, "goto count_other_in")
+        _share_chain(f"{port}_in", shares, *count("in"))
         + _share_chain(f"{port}_no_session_in", shares, "goto count_other_in")
-        + _share_chain(f"{port}_out", shares, "jump record_session", "goto count_other_out")
+        + _share_chain(f"{port}_out", shares, "jump record_session", *count("out"))
         + chain(
             f"to_{port}",
             f"{_TYPE} 3-4 {_in_session(_INDEX)} goto {port}_in",
@@ -510,8 +517,11 @@ def _share_chain(flow: str, shares: Shares, *rules: str) -> str:
 
 
 def _counting_chain(counter: str) -> str:
-    count = f"counter name {_tenant_field(counter)} map @{counter}_counters goto admit"
-    return chain(f"count_{counter}", count)
+    return chain(f"count_{counter}", f"{_count(counter)} goto admit")
+
+
+def _count(counter: str) -> str:
+    return f"counter name {_tenant_field(counter)} map @{counter}_counters"
 
 
 def _tenant_field(flow: str) -> str:

@@ -119,10 +119,12 @@ class MachineTable(Rules):
             match name.split("/"):
                 case [counter, tenant_id, epoch] if counter in COUNTERS:
                     values[tenant_id, epoch][counter] = value
+        # The table outlives an upgrade and a rollback, so it may lack a kind of counter, or have
+        # one that another release has left behind. Every release has "other_out".
         return {
             tenant_id: TenantBytes(epoch, **counted)
             for (tenant_id, epoch), counted in values.items()
-            if len(counted) == len(COUNTERS)
+            if "other_out" in counted
         }
 
     def read_quota_notes(self) -> NotesByLink:
@@ -198,9 +200,13 @@ class MachineTable(Rules):
     def _end_counters(self, tenant_id: str, epoch: str) -> None:
         """Keep the last values of a former tenant's counters, and delete them."""
         names = counter_names(tenant_id, epoch)
-        values = {key: nftrules.read_bytes_of(self._reader, NAME, names[key]) for key in names}
+        values = {"other_out": nftrules.read_bytes_of(self._reader, NAME, names["other_out"])}
+        for key in names.keys() - values.keys():
+            with suppress_errno(errno.ENOENT):  # See ``read_counters``.
+                values[key] = nftrules.read_bytes_of(self._reader, NAME, names[key])
         self._ended[tenant_id] = TenantBytes(epoch, **values)
-        nftsets.commit(self._reader, {NAME: list(map(nftrules.delete_counter, names.values()))})
+        deletions = [nftrules.delete_counter(names[key]) for key in values]
+        nftsets.commit(self._reader, {NAME: deletions})
 
     def _take_ended(self) -> dict[str, TenantBytes]:
         ended = self._ended

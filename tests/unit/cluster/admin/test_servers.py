@@ -5,21 +5,29 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from support.builders.admin_cluster import Cluster, serving, wgmap
-from support.builders.state_machine import invite_server, join_server, server
+from support.builders.state_machine import ORIGIN, invite_server, join_server, server
+from support.waiting import eventually
 from wgmap.protocol import joining
 from wgmap_cluster.replica.members import MemberKeeper
+from wgmap_cluster.state.commands import RetireServer
 from wgmap_cluster.stream.key_rotation import due_rotation
+from wgmap_cluster.stream.notes import ServerNote
 from wgmap_cluster.stream.proposer import Proposer
+
+
+def keeper_of(cluster: Cluster, *, has_votes: bool) -> MemberKeeper:
+    log = cluster.log
+    parts = cluster.machine, log, log if has_votes else None, Proposer("ms1", log), cluster.apply
+    return MemberKeeper(*parts, raft_port=4343, own_note=cluster.note)
 
 
 @pytest.fixture
 async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
     async with serving(tmp_path / "admin.sock") as cluster:
-        log = cluster.log
-        voters = MemberKeeper(cluster.machine, log, log, Proposer("ms1", log), cluster.apply, 4343)
-        leading = asyncio.create_task(voters.run())
+        leading = asyncio.create_task(keeper_of(cluster, has_votes=True).run())
         yield cluster
         leading.cancel()
 
@@ -106,13 +114,31 @@ async def test_an_invitation_lists_voters_rather_than_servers_that_never_ran(
     assert {listed.key for listed in invitation.servers} == voters
 
 
+async def test_a_server_keeps_its_vote_until_it_has_reported_its_relayed_bytes(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("wgmap_cluster.replica.members.USAGE_WAIT_S", 3600)
+    looks = []
+    owes = True
+
+    def notes(_status: object) -> dict[str, ServerNote]:
+        looks.append("ms3" in cluster.log.servers)
+        return {"ms3": replace(cluster.note(), owes_usage=owes)}
+
+    monkeypatch.setattr("wgmap_cluster.replica.members.connected_notes", notes)
+    await cluster.apply(RetireServer("ms3", ORIGIN))
+    await eventually(lambda: len(looks) > 2)
+    assert all(looks)
+    owes = False
+    await eventually(lambda: "ms3" not in cluster.machine.state.servers)
+
+
 async def test_on_etcd_a_removal_needs_no_majority_and_leader_transfer_is_refused(
     tmp_path: Path,
 ) -> None:
     async with serving(tmp_path / "admin.sock", has_votes=False) as cluster:
         log = cluster.log
-        keeper = MemberKeeper(cluster.machine, log, None, Proposer("ms1", log), cluster.apply, 0)
-        leading = asyncio.create_task(keeper.run())
+        leading = asyncio.create_task(keeper_of(cluster, has_votes=False).run())
         log.lose("ms2")
         log.lose("ms3")
         removed = await wgmap(cluster, "server", "remove", "ms3")

@@ -31,7 +31,7 @@ from wgmap_cluster.stream import log_share
 from wgmap_cluster.stream.messages import DeviceUsage
 from wgmap_cluster.stream.notes import ServerNote
 
-PATHS = "GATEWAY", "EXIT", "RELAY", "OTHER"
+PATHS = "GATEWAY", "HOST", "RELAY", "EXIT", "OTHER"
 
 
 @pytest.fixture
@@ -46,25 +46,27 @@ def new_key() -> str:
 
 
 async def test_usage_prints_billing_advice_except_with_json(cluster: Cluster) -> None:
-    assert "bill GATEWAY and RELAY" in (await wgmap(cluster, "usage")).err
+    assert "for a bill, use --month" in (await wgmap(cluster, "usage")).err
     assert "do not bill" in (await wgmap(cluster, "usage", "--devices")).err
     assert not (await wgmap(cluster, "usage", "--json")).err
 
 
 async def test_the_table_the_json_and_the_metric_agree(cluster: Cluster) -> None:
     await cluster.apply(
-        RecordUsage("ms1", (Reading(TenantId(7), b"", Traffic(2048, 2, 3, 4, 5, 6, 7, 8)),))
+        RecordUsage("ms1", (Reading(TenantId(7), b"", Traffic(2048, 2, 3, 4, 5, 6, 7, 8, 1, 2)),))
     )
     lines = (await wgmap(cluster, "usage")).out.splitlines()
     assert [re.split("  +", line) for line in lines] == [
-        ["TENANT", *(f"{path} {way}" for path in PATHS for way in ("IN", "OUT"))],
-        ["default", *["0 B"] * 8],
-        ["acme", "2.00 KiB", "2 B", "3 B", "4 B", "5 B", "6 B", "7 B", "8 B"],
+        ["TENANT", "TO BILL", *(f"{path} {way}" for path in PATHS for way in ("IN", "OUT"))],
+        ["default", *["0 B"] * 11],
+        ["acme", "2.02 KiB", "2.00 KiB", *(f"{n} B" for n in (2, 1, 2, 5, 6, 3, 4, 7, 8))],
     ]
     [row] = json.loads((await wgmap(cluster, "usage", "--tenant", "acme", "--json")).out)
     samples = usage_family(cluster.machine.state, cluster.machine.state.usage).samples
     assert {sample.labels["tenant"] for sample in samples} == {row.pop("tenant")}
-    assert {"{path}_{direction}".format(**sample.labels): sample.value for sample in samples} == row
+    counters = {"{path}_{direction}".format(**each.labels): each.value for each in samples}
+    assert counters == {name: row[name] for name in row if name.endswith(("_in", "_out"))}
+    assert row["to_bill"] == 2048 + 2 + 1 + 2 + 5 + 6
 
 
 async def test_only_the_machines_of_a_tenants_own_gateway_can_add_to_its_usage(

@@ -77,7 +77,7 @@ class Whole:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         written = CONFIG.format(directory=directory)
-        self.config = parse(written.encode(), ServerConfig, "test")
+        self.config = parse(written, ServerConfig, "test")
         self.machine = Machine()
         self.log = MemoryLog(self.machine)
         self._earlier = Driver(founded=False)

@@ -35,7 +35,16 @@ from support.builders.state_machine import (
     set_tenant,
 )
 from wgmap.identifiers import DEFAULT_TENANT, PeerNumber, TenantId
-from wgmap_cluster.state import audit, cluster_keys, commands, invitations, peers, quota, rules
+from wgmap_cluster.state import (
+    audit,
+    billing,
+    cluster_keys,
+    commands,
+    invitations,
+    peers,
+    quota,
+    rules,
+)
 from wgmap_cluster.state.commands import Command, Invite, RefusedError
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import (
@@ -117,7 +126,7 @@ def script(driver: Driver) -> Iterator[Command]:
     yield commands.RecordReports(((address_of(key(1)), HostReport("1", (), b"", "")),))
     yield replace(invite(1), valid_s=1)
     yield commands.SetPresence((Presence(web, online=True, seen_s=1),))
-    yield commands.RecordUsage("ms1", (commands.Reading(TENANT, b"", Traffic(1)),))
+    yield from usage_script()
     yield commands.Expire(2.0, (web,))
     yield commands.Renew((web,))
     yield invite(2)
@@ -138,13 +147,35 @@ def script(driver: Driver) -> Iterator[Command]:
     yield commands.DeleteTenant(TENANT, ORIGIN, with_peers=True, max_rows=5)
     yield commands.DeleteTenant(FORMER_TENANT, ORIGIN, max_rows=5)
     yield commands.DeleteTenant(TenantId(FORMER_TENANT + 1), ORIGIN)
+    yield from chain(erasure_script(state), renewal_script(driver))
     yield commands.RotateKey(1, key(4), b"", key(5), b"", cluster_keys.server_keys(state))
     yield invite_server("ms4")
     yield join_server(server(4))
     yield commands.SetEndpoints("ms4", server(4).mesh_key, (ServerEndpoint("ms4", 1),), 2, ORIGIN)
     yield commands.SetObserved("ms4", server(4).mesh_key, bytes(4))
-    yield commands.RetireServer("ms4", ORIGIN)
-    yield commands.RemoveServer("ms4", ORIGIN)
+    yield from (commands.RetireServer("ms4", ORIGIN), commands.RemoveServer("ms4", ORIGIN))
+
+
+def usage_script() -> Iterator[Command]:
+    """Yield a report of usage, and the commands that begin to close its month."""
+    yield commands.CloseMonth(24_323, 0)
+    yield commands.RecordUsage("ms1", (commands.Reading(TENANT, b"", Traffic(1)),))
+    yield from [commands.CloseMonth(24_324, 0)] * 2
+
+
+def erasure_script(state: State) -> Iterator[Command]:
+    """Yield the command that erases the name of the tenant that was just deleted."""
+    yield commands.EraseTenant(FORMER_TENANT + 1, ORIGIN, audit=(state.cluster.last_audit,))
+
+
+def renewal_script(driver: Driver) -> Iterator[Command]:
+    """Yield the command that renews the certificate of a signed peer."""
+    state = driver.machine.state
+    driver.done(enrol("signed", 6, "10.66.0.1/32"))
+    peer = state.peers[state.keys[key(6)]]
+    state.put(replace(peer, spec=replace(peer.spec, certificate=b"old")))
+    renewed = commands.Renewed(peer.number, peer.revision, b"new")
+    yield commands.RenewCertificates(DEFAULT_TENANT, (renewed,), ORIGIN)
 
 
 def token_script() -> Iterator[Command]:
@@ -226,6 +257,7 @@ def measure_all(size: int) -> list[tuple[type, Work]]:
     with pytest.MonkeyPatch.context() as limits:  # Each new row must displace an old one.
         limits.setattr(audit, "MAX_ROWS", 10 * size)
         limits.setattr("wgmap_cluster.state.state.SMALL_CLUSTER_TENANTS", 1)
+        limits.setattr(billing, "TENANTS_PER_COMMAND", 5)
         limits.setattr(quota, "TENANT_BYTES", 10**10)
         limits.setattr(peers, "MAX_REVOCATIONS", size)
         limits.setattr(invitations, "MAX_KEYS", 8 * size)

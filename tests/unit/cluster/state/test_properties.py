@@ -352,7 +352,7 @@ def test_decoding_a_malformed_command_raises_an_error_that_names_the_defect(
 
 
 def test_encoding_an_oversized_command_raises_an_error() -> None:
-    with pytest.raises(CommandError, match="too many"):
+    with pytest.raises(CommandError, match="the limit is 32768"):
         encode(Enrol(tuple(new(f"{n:063d}", 1, "fd66::/64") for n in range(400)), ORIGIN))
 
 

@@ -87,7 +87,6 @@ def test_a_new_tenant_gets_a_number_that_none_was_given_before(driver: Driver) -
     [
         (SetTenant(None, ORIGIN), Reason.INVALID),
         (SetTenant(TenantId(9), ORIGIN), Reason.UNKNOWN_TENANT),
-        (add("42"), Reason.INVALID),
         (set_tenant(0, name="other"), Reason.INVALID),
         (set_tenant(2, name="acme"), Reason.NAME_TAKEN),
         (set_tenant(ACME, name="default"), Reason.NAME_TAKEN),
