@@ -1,16 +1,15 @@
 """``wgmap audit``: the audit log of the changes that operators have made."""
 
 from collections.abc import Iterator
-from contextlib import suppress
-from datetime import datetime, timedelta
 from itertools import chain, islice
 from typing import Any
 
 import click
 
 from wgmap.cli.api_client import Client, Values
-from wgmap_cluster.cli.command import Report, given, parse_duration, tenant_filter, with_client
+from wgmap_cluster.cli.command import Report, given, tenant_filter, with_client
 from wgmap_cluster.cli.paging import fetch_first, print_pages, row_limit, row_limit_option
+from wgmap_cluster.cli.since import EXAMPLES, parse_time
 from wgmap_cluster.cli.tables import format_table
 
 FIELDS = (
@@ -26,22 +25,11 @@ FIELDS = (
 )
 COLUMNS = {field: field for field in FIELDS}
 MAX_PAGE_ENTRIES = 10_000  # the largest limit of /v1/audit
-_DAYS_AGO = {"today": 0, "yesterday": 1}
 
 
 def parse_since(text: str) -> dict[str, int]:
     """Convert ``--since`` (an entry number or a time) to query parameters. Raises ValueError."""
-    if text.isdecimal():
-        return {"since": int(text)}
-    now = datetime.now().astimezone()
-    if text in _DAYS_AGO:
-        midnight = now.replace(hour=0, minute=0, second=0)
-        return {"since_time": int((midnight - timedelta(_DAYS_AGO[text])).timestamp())}
-    with suppress(ValueError):
-        return {"since_time": max(0, int(now.timestamp()) - parse_duration(text))}
-    with suppress(ValueError):
-        return {"since_time": max(0, int(datetime.fromisoformat(text).timestamp()))}
-    raise ValueError(f"{text!r} is not like 120, 12h, today, yesterday or 2026-12-24")
+    return {"since": int(text)} if text.isdecimal() else {"since_time": parse_time(text)}
 
 
 @click.command()
@@ -50,7 +38,7 @@ def parse_since(text: str) -> dict[str, int]:
     "--since",
     type=parse_since,
     metavar="N|TIME",
-    help="Begin after the entry with number N, or at a time: 12h, today, yesterday or 2026-12-24.",
+    help=f"Begin after the entry with number N, or at a time: {EXAMPLES}.",
 )
 @tenant_filter
 @with_client

@@ -2,6 +2,8 @@
 
 import time
 from collections.abc import Iterable, Iterator
+from datetime import datetime
+from itertools import dropwhile
 from urllib.parse import quote
 
 import click
@@ -12,6 +14,7 @@ from wgmap.cli.program import print_result
 from wgmap.errors import ConfigError, GoneError, UnavailableError
 from wgmap_cluster.cli.command import given, print_more, tenant_filter, with_client
 from wgmap_cluster.cli.paging import row_limit, row_limit_option
+from wgmap_cluster.cli.since import EXAMPLES, parse_time
 from wgmap_cluster.cli.tables import Row
 
 RECONNECT_S = 1.0
@@ -20,18 +23,26 @@ RECONNECT_S = 1.0
 @click.command()
 @click.option("--follow", is_flag=True, help="Keep printing new events, also if a server fails.")
 @click.option("--after", metavar="ID", help="Begin after this event; --json shows the IDs.")
+@click.option("--since", type=parse_time, metavar="TIME", help=f"Begin at a time: {EXAMPLES}.")
 @row_limit_option
 @tenant_filter
 @with_client
 def events(
-    client: Client, follow: bool, after: str | None, limit: int | None, tenant: str | None
+    client: Client,
+    follow: bool,
+    after: str | None,
+    since: int | None,
+    limit: int | None,
+    tenant: str | None,
 ) -> None:
     """Show recent events in the cluster.
 
-    With a limit, it shows the newest events, or with --after the first ones after that.
+    With a limit, it shows the newest events, or with --after or --since the first ones from there.
     """
     if follow and limit:
         raise ConfigError("--limit cannot be combined with --follow")
+    if since is not None and (follow or after):
+        raise ConfigError("--since cannot be combined with --follow or --after")
     client.progress.say("waiting for events")
     received: Iterable[Row]
     more = ""
@@ -39,12 +50,18 @@ def events(
         received = _follow_events(client, tenant, after)
     else:
         received = receive_events(client, tenant, after, follow=False)
+        if since is not None:
+            received = dropwhile(lambda event: _unix_time(event) < since, received)
         if limit := row_limit(limit):
-            received, more = _cut(list(received), limit, from_start=bool(after))
+            received, more = _cut(list(received), limit, from_start=bool(after or since))
     for event in received:
         client.progress.stop()
         print_result(event, format_event(event))
     print_more(more)
+
+
+def _unix_time(event: Row) -> float:
+    return datetime.fromisoformat(event["time"]).timestamp()
 
 
 def _cut(found: list[Row], limit: int, *, from_start: bool) -> tuple[list[Row], str]:
@@ -52,8 +69,10 @@ def _cut(found: list[Row], limit: int, *, from_start: bool) -> tuple[list[Row], 
     if len(found) <= limit:
         return found, ""
     more = f"there are more, {len(found):,} in all"
-    if from_start:
-        return found[:limit], f"{more}; use --after {found[limit - 1]['id']}, or --limit 0"
+    if from_start:  # What the server has observed itself has no ID.
+        ids = [event["id"] for event in found[:limit] if event["id"]]
+        advice = f"--after {ids[-1]}, or " if ids else ""
+        return found[:limit], f"{more}; use {advice}--limit 0"
     return found[-limit:], f"{more}; use --limit 0"
 
 

@@ -2,7 +2,8 @@
 
 The servers know whether the destination is enrolled and registered. ``--from NAME`` also checks the
 sending peer, and whether each of the two peers was notified about the other. ``--from SOCKET`` adds
-the trace of an agent on this host, which knows the state of its tunnel.
+the trace of an agent on this host, which knows the state of its tunnel. The gateway of a device at
+either end measures the way to it, and a host tells whether its tunnels are relayed.
 """
 
 import json
@@ -21,6 +22,7 @@ from wgmap.text import loads
 from wgmap_cluster.cli.command import Report, tenant_option, with_client
 from wgmap_cluster.cli.events import format_event, receive_events
 from wgmap_cluster.cli.groups import fetch_group
+from wgmap_cluster.cli.inspection import facts_of, inspect_peer
 from wgmap_cluster.cli.mappings import eid_argument, resolve_eid
 from wgmap_cluster.cli.peers import fetch_peer
 from wgmap_cluster.cli.policies import describe_decision
@@ -28,8 +30,9 @@ from wgmap_cluster.cli.tables import Row, format_age, format_value
 
 if TYPE_CHECKING:
     from wgmap_cluster.admin.api.contacts import ContactsView, ContactView, NotificationView
+    from wgmap_cluster.admin.api.inspection import InspectionView
     from wgmap_cluster.admin.api.mappings import ResolveView
-    from wgmap_cluster.admin.api.peers import PeerView
+    from wgmap_cluster.admin.api.peers import PeerDetailView, PeerView
     from wgmap_cluster.admin.api.policies import WhyView
 
 AGENT_TIMEOUT_S = 30.0
@@ -71,11 +74,13 @@ def trace(client: Client, eid: str, source: str | None, tenant: str | None) -> R
     ]
     contacts: ContactsView | None = None
     agent_trace: Row | None = None
+    ends = [fetch_peer(client, resolved["owner"], tenant)] if resolved["owner"] else []
     if source is not None and "/" in source:
         agent_trace = _ask_agent(client, Path(source), eid)
     elif source is not None:
         sender = _fetch_source(client, source, tenant)
         steps.insert(0, _source_step(sender, tenant))
+        ends.insert(0, sender)
         if peer is not None and steps[0].ok is not False:
             steps += _policy_steps(client, source, eid, tenant)
         # A tenant's token may not read the servers' notifications.
@@ -84,6 +89,8 @@ def trace(client: Client, eid: str, source: str | None, tenant: str | None) -> R
             query = {"peer": source, "other": peer, "tenant": tenant}
             contacts = client.get("/v1/contacts", query)
             steps += _contact_steps(contacts, source, str(peer))
+    inspections = list(filter(None, (inspect_peer(client, end, measure=True) for end in ends)))
+    steps += (_inspection_step(view) for view in inspections if view["reported_by"])
     recent = receive_events(client, follow=False)
     events = [event for event in recent if (event["subject"], event["tenant"]) == (peer, tenant)]
     events = events[-MAX_EVENTS:]
@@ -99,12 +106,13 @@ def trace(client: Client, eid: str, source: str | None, tenant: str | None) -> R
         "events": events,
         "agent": agent_trace,
         "contacts": contacts,
+        "inspections": inspections,
     }
     text = _format_trace(eid, steps, events, agent_trace)
     return Report(value, text, ExitCode.OK if arrives else ExitCode.FAILED)
 
 
-def _fetch_source(client: Client, name: str, tenant: str) -> "PeerView":
+def _fetch_source(client: Client, name: str, tenant: str) -> "PeerDetailView":
     try:
         return fetch_peer(client, name, tenant)
     except NotFoundError:
@@ -181,6 +189,18 @@ def _presence_step(step: str, peer: "PeerView") -> Step:
     if peer["online"]:
         return Step(step, True, f"{name}, online")
     return Step(step, False, f"{name} is offline, last seen {format_age(peer['last_seen'])} ago")
+
+
+def _inspection_step(view: "InspectionView") -> Step:
+    """Return the trace step with what a host's agent or a device's gateway sees now.
+
+    A problem does not fail it: a lossy line or a relay still delivers packets, and a device may
+    ignore pings.
+    """
+    step = "tunnels" if view["connected"] is None else "device"
+    facts = ", ".join(f"{title} {text}" for title, text in facts_of(view).items())
+    detail = "; ".join([f"{view['name']}: {facts.removeprefix('tunnels ')}", *view["problems"]])
+    return Step(step, None if view["problems"] or view["connected"] is False else True, detail)
 
 
 def _mapping_step(client: Client, view: "ResolveView") -> Step:

@@ -11,6 +11,7 @@ from wgmap_cluster.stream.messages import (
     ContactsReply,
     DeviceUsageQuery,
     DeviceUsageReply,
+    InspectionQuery,
     PairsQuery,
     Query,
     Reply,
@@ -40,7 +41,7 @@ def merge_replies(query: Query, replies: Sequence[Reply]) -> Reply:
             tables = (reply.by_device for reply in replies if isinstance(reply, DeviceUsageReply))
             usage = {device: each for table in tables for device, each in table.items()}
             return DeviceUsageReply(first.number, usage)
-        case PairsQuery():
+        case PairsQuery() | InspectionQuery():
             return first
         case UnconfirmedQuery():
             parts = (reply.hosts for reply in replies if isinstance(reply, UnconfirmedReply))
@@ -51,6 +52,8 @@ def _tenants_in(query: Query, state: State) -> set[TenantId]:
     match query:
         case ContactsQuery():
             return {_tenant_of(state, query.peer)}
+        case InspectionQuery():
+            return {_tenant_of(state, query.agent)}
         case PairsQuery() | UnconfirmedQuery():
             return {query.tenant}
         case DeviceUsageQuery():

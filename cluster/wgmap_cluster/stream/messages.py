@@ -21,6 +21,7 @@ from typing_extensions import TypedDict
 from wgmap.daemon.metrics.histogram import Buckets
 from wgmap.identifiers import DEFAULT_TENANT, NO_PEER, PeerNumber, TenantId
 from wgmap.net import unix_streams
+from wgmap.protocol import inspection
 from wgmap_cluster.log.interface import LogStatus, Proposal
 from wgmap_cluster.log.voters import Member
 from wgmap_cluster.state.commands import (
@@ -192,6 +193,21 @@ class DeviceUsageReply(Message, frozen=True, tag=31):
     by_device: dict[PeerNumber, DeviceUsage]
 
 
+class InspectionQuery(Message, frozen=True, tag=40):
+    """From the replica: a query for an agent's answer to a question, which is sent if need be."""
+
+    number: int
+    agent: PeerNumber
+    question: inspection.Question
+
+
+class InspectionReply(Message, frozen=True, tag=41):
+    """From the responder: the reply to ``InspectionQuery``."""
+
+    number: int
+    answer: inspection.Answer | None
+
+
 class UnconfirmedHost(Struct, frozen=True, gc=False, array_like=True):
     """A host that may have a tunnel to a revoked peer, and the revocation that it must confirm."""
 
@@ -295,8 +311,12 @@ CALLS: dict[str, tuple[Any, Any]] = {
     "hand_over": (tuple[str | None, float], str),
     "ask": (tuple[str, bytes, float], bytes | None),
 }
-Query: TypeAlias = ContactsQuery | PairsQuery | DeviceUsageQuery | UnconfirmedQuery
-Reply: TypeAlias = ContactsReply | PairsReply | DeviceUsageReply | UnconfirmedReply
+Query: TypeAlias = (
+    ContactsQuery | PairsQuery | DeviceUsageQuery | InspectionQuery | UnconfirmedQuery
+)
+Reply: TypeAlias = (
+    ContactsReply | PairsReply | DeviceUsageReply | InspectionReply | UnconfirmedReply
+)
 ToFollower: TypeAlias = (
     Frame
     | Lease

@@ -351,6 +351,7 @@ class MetaKey(IntEnum):
     """NFT_META_*: values of ``Meta.KEY``."""
 
     PRIORITY = 2
+    MARK = 3
     IIFNAME = 6
     OIFNAME = 7
     NFPROTO = 15

@@ -13,6 +13,8 @@ from wgmap_cluster.stream.messages import (
     DeviceUsage,
     DeviceUsageQuery,
     DeviceUsageReply,
+    InspectionQuery,
+    InspectionReply,
     PairsQuery,
     PairsReply,
     UnconfirmedHost,
@@ -28,6 +30,8 @@ class Responders:
         self.known: list[Contact] | None = list(contacts)  # None: no responder answers.
         self.device_usage: dict[PeerNumber, DeviceUsage] = {}
         self.unconfirmed: list[UnconfirmedHost] = []
+        self.questions: list[InspectionQuery] = []
+        self.inspected = InspectionReply(0, None)  # for every agent
 
     def tell(self, agent: int, subject: int, age_s: float = 0.0, state: str = "sent") -> None:
         """Record that an agent was notified about a peer."""
@@ -48,6 +52,9 @@ class Responders:
         with suppress(msgspec.ValidationError):
             msgspec.msgpack.decode(request, type=UnconfirmedQuery)
             return msgspec.msgpack.encode(UnconfirmedReply(0, tuple(self.unconfirmed)))
+        with suppress(msgspec.ValidationError):
+            self.questions.append(msgspec.msgpack.decode(request, type=InspectionQuery))
+            return msgspec.msgpack.encode(self.inspected)
         query = msgspec.msgpack.decode(request, type=ContactsQuery)
         matching = [
             contact

@@ -28,6 +28,7 @@ from wgmap_agent.host.dataport import MESSAGE_TYPES
 
 # A tc filter redirects packets with this mark from the data interface to the TUN.
 TO_AGENT_MARK = 0x77670001
+PING_MARK = 0x77670011  # of a gateway's measurements, which pass the access rules of devices
 OPENER_MARK = 0x77670010  # A tc filter on the control interface discards packets with this mark.
 # Messages from one sender to the agent's data port. A contact has 1,000 early packets at most, and
 # as many acknowledgements; the agent needs up to 70 us for each.

@@ -7,6 +7,7 @@ them begin at register 1. ``wgmap.net.netfilter`` names the kernel's numbers.
 
 import socket
 import struct
+import sys
 from collections.abc import Iterator, Sequence
 from enum import Enum, IntEnum
 from typing import NamedTuple, TypeAlias
@@ -261,6 +262,11 @@ def has_state(states: int) -> bytes:
 def has_protocol(number: int) -> bytes:
     """Match the packet's transport protocol, which follows any IPv6 extension headers."""
     return _meta(nf.MetaKey.L4PROTO) + _compare(bytes((number,)))
+
+
+def has_mark(mark: int) -> bytes:
+    """Match the packet's whole firewall mark."""
+    return _meta(nf.MetaKey.MARK) + _compare(mark.to_bytes(4, sys.byteorder))
 
 
 def is_tcp_without_syn() -> bytes:
