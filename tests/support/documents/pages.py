@@ -17,6 +17,7 @@ GUIDES = (
     "customers/tenants",
     "customers/provisioning",
 )
+MONTH = "customers/import", "operate/support-calls", "customers/usage"  # likewise
 WORKSTATION = "workstation"
 
 _BLOCK = re.compile(r"^```console\n(.*?)^```", re.DOTALL | re.MULTILINE)

@@ -1,4 +1,4 @@
-"""The machines as the guides for public addresses and for the hand-off find them.
+"""The machines as the guides for public addresses, the hand-off and the import find them.
 
 ``router`` is the default gateway of the others. Behind it, ``internet`` speaks BGP, and announces
 the addresses that stand for the Internet and for a hosted server.
@@ -76,13 +76,24 @@ def _network(device: str) -> tuple[Step, ...]:
 
 
 PUBLIC_ADDRESSES = _network("cpe")
-HANDOFF = (
-    *_network("phone"),
-    *(Step(host, _VXLAN_FOR_VLAN, "") for host in (*GATEWAYS, "router")),
-    Step(WORKSTATION, _ADD_GATEWAY, "..."),
-    *(
-        Step(host, _SHARED_GATEWAY.format(seat=seat, first_uid=_FIRST_UID + seat * 31_000), "...")
-        for seat, host in enumerate(GATEWAYS, 1)
-    ),
-    Step("gw1", "ip address add 192.0.2.100 dev eth0", ""),
+
+
+def _with_shared_gateway(device: str, first_uid: int, *before: Step) -> tuple[Step, ...]:
+    return (
+        *_network(device),
+        *before,
+        Step(WORKSTATION, _ADD_GATEWAY, "..."),
+        *(
+            Step(
+                host, _SHARED_GATEWAY.format(seat=seat, first_uid=first_uid + seat * 31_000), "..."
+            )
+            for seat, host in enumerate(GATEWAYS, 1)
+        ),
+        Step("gw1", "ip address add 192.0.2.100 dev eth0", ""),
+    )
+
+
+HANDOFF = _with_shared_gateway(
+    "phone", _FIRST_UID, *(Step(host, _VXLAN_FOR_VLAN, "") for host in (*GATEWAYS, "router"))
 )
+MONTH = _with_shared_gateway("cpe", _FIRST_UID + 100_000)

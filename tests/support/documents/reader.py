@@ -46,6 +46,7 @@ PREPARATIONS = {
     "deploy/wg-quick": wg_quick.PREPARATION,
     "customers/public-addresses": provider.PUBLIC_ADDRESSES,
     "customers/handoff": provider.HANDOFF,
+    "customers/import": provider.MONTH,
 }
 
 

@@ -10,10 +10,12 @@ PrivateKey = $(cat private)
 Address = 10.8.0.1/24
 ListenPort = 51820
 
+# phone
 [Peer]
 PublicKey = $(cat ../phone/public)
 AllowedIPs = 10.8.0.2/32
 
+### Client branch
 [Peer]
 PublicKey = $(cat ../branch/public)
 PresharedKey = $(cat ../branch/preshared)

@@ -138,10 +138,12 @@ async def test_importing_10000_peers_is_batched_and_idempotent(
     file = write(tmp_path / "peers.jsonl", lines(10_000))
     await json_of(cluster, "tenant", "set", "t5", "--max-peers", "10000")
     before = cluster.log.index
-    assert await json_of(cluster, "peer", "import", file) == {"enrolled": 10_000, "unchanged": 0}
+    first = await json_of(cluster, "peer", "import", file)
+    assert (first["enrolled"], first["unchanged"]) == (10_000, 0)
     assert cluster.log.index - before == 50, "commands"
     assert len(cluster.machine.state.peers) == 10_001
-    assert await json_of(cluster, "peer", "import", file) == {"enrolled": 0, "unchanged": 10_000}
+    second = await json_of(cluster, "peer", "import", file)
+    assert (second["enrolled"], second["unchanged"]) == (0, 10_000)
 
 
 BAD_LINES: dict[str, tuple[object, int, str]] = {
@@ -149,14 +151,14 @@ BAD_LINES: dict[str, tuple[object, int, str]] = {
     "an array": ([], 2, "line 5"),
     "unknown field": ({**lines(1, 900)[0], "prefix": []}, 2, "line 5: prefix: unknown key"),
     "name twice": (lines(1)[0], 2, "line 5: name: p00000 is in line 3 already"),
-    "key twice": ({**lines(1)[0], "name": "other"}, 1, "line 5: the control key is taken"),
+    "key twice": ({**lines(1)[0], "name": "other"}, 2, "= is in line 3 already"),
     "reserved": ({**lines(1, 900)[0], "prefixes": ["::/0"]}, 2, "line 5: the prefix cannot"),
 }
 
 
 @pytest.mark.parametrize(("bad", "code", "text"), BAD_LINES.values(), ids=BAD_LINES)
 @pytest.mark.usefixtures("tenant_of_lines")
-async def test_import_names_an_invalid_line_and_enrols_no_peer_of_its_batch(
+async def test_import_names_an_invalid_line_and_enrols_no_peer(
     cluster: Cluster, tmp_path: Path, bad: object, code: int, text: str
 ) -> None:
     path = tmp_path / "peers.jsonl"
@@ -169,16 +171,17 @@ async def test_import_names_an_invalid_line_and_enrols_no_peer_of_its_batch(
 
 
 @pytest.mark.usefixtures("tenant_of_lines")
-async def test_import_keeps_the_batches_before_a_rejected_batch(
+async def test_import_checks_all_batches_before_it_enrols_the_first(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     peers = lines(450)
-    peers[420]["prefixes"] = peers[0]["prefixes"]
+    await json_of(cluster, "peer", "import", write(tmp_path / "first.jsonl", lines(1, 900)))
+    peers[420]["prefixes"] = lines(1, 900)[0]["prefixes"]
     file = write(tmp_path / "peers.jsonl", peers)
     ended = await wgmap(cluster, "peer", "import", file)
     check_refused(ended, 1, "line 423: the prefix is another peer's")
-    assert "400 peers of earlier lines are imported" in ended.err
-    assert len(cluster.machine.state.peers) == 401
+    assert "nothing was imported" in ended.err
+    assert len(cluster.machine.state.peers) == 2
 
 
 @pytest.mark.usefixtures("tenant_of_lines")
