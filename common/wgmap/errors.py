@@ -32,6 +32,18 @@ class ConfigError(WgmapError):
     http_status = 400
 
 
+class TooLargeError(ConfigError):
+    """The body of a request is over its limit."""
+
+    http_status = 413
+
+
+class DiskError(WgmapError):
+    """A file could not be written, because its disk is full or has failed."""
+
+    exit_code = ExitCode.LOG_FAILED
+
+
 class ForbiddenError(WgmapError):
     """The caller's token does not allow the request."""
 

@@ -1,8 +1,9 @@
 """Writes and verifies a backup's file, for ``wgmap backup`` and for the daily backups.
 
-Errors of the file system are raised as ConfigError.
+A full or failed disk is raised as DiskError, and other errors of the file system as ConfigError.
 """
 
+import errno
 import os
 import tempfile
 from collections import Counter
@@ -10,12 +11,13 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from wgmap.errors import ConfigError, ConflictError
+from wgmap.errors import ConfigError, ConflictError, DiskError
 from wgmap.files import sync_directory
 from wgmap_cluster.admin.backup import Envelope, Frame, Head, Rows, Summary, read, summarize
 from wgmap_cluster.state.rows import Peer
 
 CHUNK_BYTES = 64 * 1024
+_DISK_ERRORS = errno.ENOSPC, errno.EDQUOT, errno.EIO
 
 
 class Saved(NamedTuple):
@@ -51,7 +53,8 @@ def save(path: Path, chunks: Iterable[bytes]) -> Saved:
             temporary.unlink(missing_ok=True)
         sync_directory(path.parent)
     except OSError as error:
-        raise ConfigError(f"{path}: {error.strerror or error}") from error
+        kind = DiskError if error.errno in _DISK_ERRORS else ConfigError
+        raise kind(f"{path}: {error.strerror or error}") from error
     return saved
 
 

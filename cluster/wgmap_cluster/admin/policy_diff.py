@@ -4,9 +4,12 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from typing import Literal, TypeAlias
 
+from typing_extensions import TypedDict
+
 from wgmap.errors import TooFastError
 from wgmap.identifiers import PeerNumber, TenantId
 from wgmap_cluster.admin import metering
+from wgmap_cluster.admin.fleet import PEERS_PER_BATCH
 from wgmap_cluster.admin.policy_jobs import Compare, Compared, LossView, Subject
 from wgmap_cluster.admin.responders import Responders
 from wgmap_cluster.policy.ends import PeerEnd
@@ -20,11 +23,20 @@ MAX_LISTED = 1000  # pairs that lose access; further ones are only counted
 MAX_LISTED_GRANTS = 20_000  # of those pairs together; one pair can have thousands
 MAX_WARNED = 10  # names in one warning
 PAIRS_PER_BATCH = 64  # Other requests are served between batches.
+MAX_DEVICE_PAIRS = 5000  # in one comparison; further devices are counted as not examined
 ITEMS_PER_JOB = 40_000  # peers, prefixes and tags of the pairs that one child compares
 
 
 RuleChanges: TypeAlias = dict[Literal["added", "changed", "removed"], list[str]]  # rules' names
 NewTags: TypeAlias = dict[str, tuple[str, ...]]  # by peers' names
+
+
+class DeviceCounts(TypedDict):
+    """The devices in a comparison. Each is compared with every peer, in contact or not."""
+
+    total: int  # whose rights the change could affect
+    examined: int
+    losing: int  # They lose a connection, from or to them.
 
 
 def compare_rules(old: RuleSet, new: RuleSet) -> RuleChanges:
@@ -41,28 +53,23 @@ def compare_rules(old: RuleSet, new: RuleSet) -> RuleChanges:
 def warnings(rule_set: RuleSet, peers: Iterable[Peer], *, is_first: bool) -> list[str]:
     """Return warnings about a policy's likely mistakes, such as tags that no peer has.
 
-    Also name the devices, which no comparison examines. For a tenant's first policy, warn that open
-    TCP connections may be reset.
+    For a tenant's first policy, warn that open TCP connections may be reset.
     """
     unused = set(rule_set.tags)
     unused_keys = set(rule_set.same_keys)
     plain_clients = []
-    devices = []
     for peer in peers:
         unused.difference_update(peer.spec.tags)
         if unused_keys:  # A tag without a value is never compared.
             unused_keys -= {tag.partition("=")[0] for tag in peer.spec.tags if "=" in tag}
         if (peer.control_address and not peer.control_key) or peer.spec.lisp_key:
             plain_clients.append(peer.name)
-        if peer.spec.is_device:
-            devices.append(peer.name)
     findings = {
         "no peer has the tags": sorted(unused),
         "a rule allows nothing while no peer has a tag for its `same`:": [
             f"{key}=..." for key in sorted(unused_keys)
         ],
         "nothing enforces ports at the plain LISP routers": plain_clients,
-        "the servers know no contacts of devices, so these may lose access:": devices,
     }
     texts = [f"{text} {_abridged(names)}" for text, names in findings.items() if names]
     if is_first:
@@ -93,11 +100,13 @@ class Losses:
     """Collects the peer pairs in contact that lose access through a new policy or new tags.
 
     Servers know which pairs have looked each other up within the TTL, but not the ports in use.
+    They know no contacts of devices, so a device is compared with all hosts and devices.
 
     Attributes:
         listed: The first MAX_LISTED losses.
         count: The number of all losses.
         unreachable_servers: The servers whose pairs are missing.
+        devices: How many devices were examined, and lose access.
     """
 
     def __init__(
@@ -126,6 +135,8 @@ class Losses:
         self.listed: list[LossView] = []
         self.count = 0
         self.unreachable_servers: list[str] = []
+        self.devices = DeviceCounts(total=0, examined=0, losing=0)
+        self._losing: set[str] = set()  # the names of peers
 
     async def collect(self, responders: Responders, payer: TenantId | None) -> None:
         """Fetch all servers' pairs of peers in contact, and record those that would lose access."""
@@ -133,7 +144,10 @@ class Losses:
         await metering.gather(
             *(self._compare_pairs(self._pairs(responders, payer, server)) for server in servers)
         )
+        await self._compare_pairs(self._device_pairs())
         await self._compare_batch()
+        losing = filter(None, (self._state.peer(name, self._tenant) for name in self._losing))
+        self.devices["losing"] = sum(peer.spec.is_device for peer in losing)
         self.listed.sort(key=lambda loss: (loss["source"], loss["destination"]))
         self.unreachable_servers.sort()
 
@@ -153,6 +167,33 @@ class Losses:
                 await self._compare_batch()
             if len(self._seen) % PAIRS_PER_BATCH == 0:
                 await asyncio.sleep(0)
+
+    async def _device_pairs(self) -> AsyncIterator[tuple[PeerNumber, PeerNumber]]:
+        """Yield the pairs of each device that fit MAX_DEVICE_PAIRS, online devices first."""
+        state = self._state
+        everyone = list(state.tenant_index.keys(self._tenant, "device", "host"))
+        changed = [
+            peer.number for name in self._new_tags if (peer := state.peer(name, self._tenant))
+        ]
+        devices: list[Peer] = []
+        for count, number in enumerate(list(state.tenant_index.keys(self._tenant, "device")), 1):
+            devices += filter(None, [self._member(number)])
+            if count % PEERS_PER_BATCH == 0:
+                await asyncio.sleep(0)
+        devices.sort(
+            key=lambda peer: (peer.number not in changed, not state.is_online(peer.number))
+        )
+        self.devices["total"] = len(devices)
+        left = MAX_DEVICE_PAIRS
+        for device in devices:
+            partners = changed if changed and device.number not in changed else everyone
+            left -= len(partners)
+            if left < 0:
+                return
+            self.devices["examined"] += 1
+            for number in partners:
+                if number != device.number:
+                    yield device.number, number
 
     def _member(self, number: PeerNumber) -> Peer | None:
         peer = self._state.peers.get(number)
@@ -187,6 +228,7 @@ class Losses:
             self._batch = []
             self._batch_items = 0
             if job.pairs:
-                listed, count = await self._run(job)
+                listed, count, names = await self._run(job)
+                self._losing |= names
                 self.listed += listed
                 self.count += count

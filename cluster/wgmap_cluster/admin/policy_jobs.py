@@ -3,11 +3,12 @@
 Tenants write their own policies, and one can be made to take much time or memory. So this work runs
 outside the admin process, where it can be limited.
 
-The child reads a job from stdin, sets its own CPU and memory limits, and writes a ``JobResult``. A
-policy is passed as the bytes of ``Document.encode``. Every job loads this module's imports again,
-so they are few.
+A *fork server* has loaded this module, and forks a child for each job. The child reads the job from
+stdin, sets its own CPU and memory limits, and writes a ``JobResult``. Each message follows its
+length. A policy is passed as the bytes of ``Document.encode``.
 """
 
+import gc
 import os
 import resource
 import signal
@@ -31,8 +32,8 @@ from wgmap_cluster.policy.explain import Explanation, explain
 from wgmap_cluster.policy.rules import OWN, Document
 from wgmap_cluster.state.peer_spec import PeerSpec
 
-_OUT_OF_MEMORY = 12  # an exit code
-EXITS_AT_A_LIMIT = (_OUT_OF_MEMORY, -signal.SIGPROF)
+AT_A_LIMIT = 12  # an exit code
+LENGTH_BYTES = 4
 
 
 class Allowance(NamedTuple):
@@ -88,6 +89,7 @@ class Compared(NamedTuple):
 
     listed: list[LossView]
     total: int
+    names: set[str]  # of the peers in all those pairs
 
 
 class Parse(Struct, tag=True):
@@ -133,13 +135,16 @@ class Compare(Struct, tag=True):
         listed: list[LossView] = []
         count = 0
         grants = 0
+        names: set[str] = set()
         for source, destination in (*self.pairs, *(pair[::-1] for pair in self.pairs)):
             specs = source.end().spec, destination.end().spec
             parties = new.party(self._new_spec(source)), new.party(self._new_spec(destination))
             kept = new.flows(*parties)
             had = _all_flows(*parties) if old is None else old.flows(*map(old.party, specs))
             lost = [flow for flow in set(had) - set(kept) if not _is_kept(flow, kept)]
-            count += bool(lost)
+            if lost:
+                count += 1
+                names.update((source.name, destination.name))
             if lost and len(listed) < self.max_listed and grants < self.max_grants:
                 grants += len(lost) + len(kept)
                 loss: LossView = {
@@ -149,7 +154,7 @@ class Compare(Struct, tag=True):
                     "keeps": list(map(str, kept)),
                 }
                 listed.append(loss)
-        return Compared(listed, count)
+        return Compared(listed, count, names)
 
     def _new_spec(self, subject: Subject) -> PeerSpec:
         tags = self.new_tags.get(subject.name, subject.tags)
@@ -157,6 +162,7 @@ class Compare(Struct, tag=True):
 
 
 Job: TypeAlias = Parse | Explain | Compare
+_JOBS = msgspec.msgpack.Decoder(tuple[Job, Allowance])
 
 
 def _access(policy: bytes) -> Access:
@@ -193,24 +199,46 @@ def answer(job: Job) -> JobResult:
         return JobResult(error=str(error))
 
 
-def main() -> None:
-    """Run the job on the standard input within its allowance."""
-    # If the admin process is killed, either pipe can break. That is worth no traceback.
-    signal.signal(signal.SIGPIPE, signal.SIG_DFL)
+def frame(message: object) -> bytes:
+    """Encode a job with its allowance, or a result, and put its length in front."""
+    data = msgspec.msgpack.encode(message)
+    return len(data).to_bytes(LENGTH_BYTES) + data
+
+
+def _serve_one() -> int:
+    """Run the next job on the standard input within its allowance; return an exit code."""
+    length = int.from_bytes(sys.stdin.buffer.read(LENGTH_BYTES))
     try:
-        job, allowance = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=tuple[Job, Allowance])
-    except msgspec.DecodeError:
-        sys.exit(1)
+        job, allowance = _JOBS.decode(sys.stdin.buffer.read(length))
+    except msgspec.DecodeError:  # The admin process has gone.
+        return 1
     os.nice(allowance.nice)
     resource.setrlimit(resource.RLIMIT_DATA, (allowance.memory_bytes, allowance.memory_bytes))
     # The signal of this timer has no handler, so it ends the process even inside a C function.
     signal.setitimer(signal.ITIMER_PROF, allowance.cpu_time_s)
     try:
         result = answer(job)
+        result.used_s = process_time()
+        data = frame(result)
     except MemoryError:
-        os._exit(_OUT_OF_MEMORY)  # An orderly exit would need memory.
-    result.used_s = process_time()
-    sys.stdout.buffer.write(msgspec.msgpack.encode(result))
+        os._exit(AT_A_LIMIT)  # To return would need memory.
+    signal.setitimer(signal.ITIMER_PROF, 0)
+    sys.stdout.buffer.write(data)
+    sys.stdout.buffer.flush()
+    return 0
+
+
+def main() -> None:
+    """Fork a child for each job, and end as the first child does that fails."""
+    # If the admin process is killed, either pipe can break. That is worth no traceback.
+    signal.signal(signal.SIGPIPE, signal.SIG_DFL)
+    gc.freeze()  # A collection in a child would copy every page.
+    code = 0
+    while not code:
+        if not (child := os.fork()):
+            os._exit(_serve_one())
+        code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+    os._exit(AT_A_LIMIT if code == -signal.SIGPROF else abs(code))
 
 
 if __name__ == "__main__":

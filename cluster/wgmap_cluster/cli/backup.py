@@ -9,7 +9,7 @@ from wgmap.cli.api_client import Client
 from wgmap.cli.program import PATH
 from wgmap.errors import ConfigError, ExitCode
 from wgmap.text import one_line
-from wgmap_cluster.cli.command import Report, given, with_client
+from wgmap_cluster.cli.command import Report, given, repeatable, with_client
 
 if TYPE_CHECKING:
     from wgmap_cluster.admin.api.backup import RestoredView
@@ -160,7 +160,8 @@ def send_restore(
     from wgmap_cluster.cli import backup_file  # noqa: PLC0415  # slow to import
 
     body = backup_file.restore_request(opened.chunks, revoked, client.progress)
-    view = client.change("POST", "/v1/restore", body)
+    with repeatable():
+        view = client.change("POST", "/v1/restore", body)
     warnings = _differences(view, opened.head, findings)
     warnings += (f"not searched for revocations: {error}" for error in findings.unreadable)
     if opened.uncommitted:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from wgmap.addresses import HostPort
 from wgmap.cli.api_client import Client
 from wgmap.cli.program import PATH, print_result
 from wgmap.errors import ConfigError, ConflictError, UnavailableError, WgmapError
@@ -21,6 +22,7 @@ from wgmap_cluster.cli.command import (
     confirm,
     description_option,
     given,
+    invalid_answer,
     print_warnings,
     tenant_option,
     with_client,
@@ -28,12 +30,13 @@ from wgmap_cluster.cli.command import (
 )
 from wgmap_cluster.cli.peers import list_options, list_report
 from wgmap_cluster.cli.trust.environment import registrar_for
-from wgmap_cluster.cli.trust.registrar import Shown
+from wgmap_cluster.cli.trust.registrar import Fields, Shown, group_path
 
 if TYPE_CHECKING:
+    from wgmap.wg.keys import PrivateKey
     from wgmap_cluster.admin.api.devices import DeviceView
     from wgmap_cluster.admin.api.peers import SetView
-    from wgmap_cluster.cli.peer_files import FileOptions
+    from wgmap_cluster.peer_config.device_file import FileOptions
 
 LIST_COLUMNS = {
     "name": "name",
@@ -53,7 +56,7 @@ name_argument = click.argument("name", help="Name of the device.")
 endpoint_option = click.option(
     "--endpoint",
     metavar="HOST[:PORT]",
-    help="Endpoint in the file, such as a DNS name. Default: the group's address and port.",
+    help="Endpoint in the file, such as a DNS name. Default, or empty: the group's.",
 )
 line_options = combine(
     click.option(
@@ -61,7 +64,7 @@ line_options = combine(
         multiple=True,
         metavar="ADDRESS",
         help="DNS server in the file, such as a domain controller. Repeatable, up to 4 times."
-        " Default: the gateway, or none for a device with routes.",
+        " Default, or empty: the gateway, or none for a device with routes.",
     ),
     click.option(
         "--no-dns",
@@ -135,9 +138,12 @@ def add_device(client: Client, key: str | None, qr: Path | None, **options: Any)
     """Enrol a device, and print its file for wg-quick and the WireGuard apps.
 
     On a terminal, the QR code follows on standard error. Both hold the private key, which is shown
-    only this once.
+    only this once. The device keeps --endpoint, --dns and --mtu for its later files.
     """
-    lines = _pop_line_options(options)
+    typed = _pop_file_options(options)
+    chosen = _merged(None, typed)
+    options |= {"endpoint": chosen.view()["endpoint"], "mtu": typed["mtu"]}
+    options |= {"dns": chosen.view()["dns"] or None, "no_dns": chosen.dns == () or None}
     rekey = _rekey_command(options["name"], options["tenant"])
     registrar = registrar_for(client, options.pop("tenant"))
 
@@ -148,7 +154,7 @@ def add_device(client: Client, key: str | None, qr: Path | None, **options: Any)
             if str(error).startswith("the name is taken"):
                 error.args = (f"{error}; if that is this device and its file is lost: {rekey}",)
             raise
-        return _with_own_file(view, lines)
+        return with_own_file(view, typed)
 
     _issue_file(client, enrol, key, qr, rekey)
 
@@ -164,18 +170,23 @@ def rekey_device(
 ) -> None:
     """Replace the key of a lost device or configuration file, and print the new file.
 
-    The old key stops working. The device keeps its name, addresses and tags.
+    The old key stops working. The device keeps its name, addresses and tags, and its file the
+    endpoint, DNS servers and MTU, unless you give others.
     """
 
     def replace_key(public_key: str) -> "DeviceView":
         # The file is fetched first, so that no request can fail after the key has changed.
-        view = _fetch_device(client, name, query)
+        typed = _pop_file_options(query)
+        view = _fetch_device(client, name, query["tenant"], typed)
+        changes: dict[str, Any] = {"device_key": public_key}
+        if (options := _merged(view, typed).view()) != _merged(view, {}).view():
+            changes["file_options"] = view["file_options"] = options
         confirm(client, f"Disconnect any device that uses the current key of {name}?", yes=yes)
         registrar = registrar_for(client, view["tenant"])
         # The new file has these values.
         values = {field: view[field] for field in ("device_key", "prefixes", "group")}
         shown = Shown(view["revision"], values)
-        result: SetView = registrar.set_peer(name, {"device_key": public_key}, shown)
+        result: SetView = registrar.set_peer(name, changes, shown)
         warnings = [*view["warnings"], *result["warnings"]]
         return {**view, "device_key": result["peer"]["device_key"], "warnings": warnings}
 
@@ -197,44 +208,77 @@ def list_devices(client: Client, limit: int | None, **filters: Any) -> Report | 
 @tenant_option
 @with_client
 def show_device(client: Client, name: str, **query: Any) -> Report:
-    """Print a device's WireGuard configuration again, without its private key."""
-    view = _fetch_device(client, name, query)
+    """Print a device's WireGuard configuration again, without its private key.
+
+    The options change only what is printed.
+    """
+    view = _fetch_device(client, name, query["tenant"], _pop_file_options(query))
     notice = "; ".join((NO_PRIVATE_KEY, *_resolver_hints(view)))
     return Report(view, view["config"].rstrip("\n"), notice=notice, warnings=view["warnings"])
 
 
-def _fetch_device(client: Client, name: str, query: dict[str, Any]) -> "DeviceView":
-    lines = _pop_line_options(query)
-    registrar = registrar_for(client, query["tenant"])
-    return _with_own_file(registrar.show_device(name, query["endpoint"]), lines)
+def _fetch_device(client: Client, name: str, tenant: str | None, typed: Fields) -> "DeviceView":
+    registrar = registrar_for(client, tenant)
+    endpoint = typed["endpoint"]
+    if endpoint == "":  # A query cannot ask for the default, so it names the group's endpoint.
+        device = registrar.show_device(name, None)
+        group = client.get(group_path(device["group"], device["tenant"]))
+        endpoint = str(HostPort(group["address"], group["port"]))
+    return with_own_file(registrar.show_device(name, endpoint), typed)
 
 
-def _pop_line_options(options: dict[str, Any]) -> "FileOptions":
-    """Remove ``line_options`` from a command's options, and parse them. Raises ConfigError."""
-    from wgmap_cluster.cli.peer_files import parse_file_options  # noqa: PLC0415  # slow to import
+def _pop_file_options(options: dict[str, Any]) -> Fields:
+    """Remove the choices for the file from a command's options. Raises ConfigError."""
+    typed = {name: options.pop(name) for name in ("endpoint", "dns", "no_dns", "mtu")}
+    _merged(None, typed)
+    return typed
 
-    values = {"dns": options.pop("dns"), "no_dns": options.pop("no_dns")}
-    return parse_file_options(values | given({"mtu": options.pop("mtu")}))
+
+def _merged(view: "DeviceView | None", typed: Fields) -> "FileOptions":
+    """Return the options that a device has stored, changed by those that the operator has typed."""
+    from wgmap_cluster.peer_config.device_file import FileOptions  # noqa: PLC0415  # slow to import
+
+    try:
+        stored = FileOptions.parse(_object(view, "file_options") if view else {})
+    except ConfigError as error:
+        raise invalid_answer(ConfigError(f"the device's file: {error}")) from error
+    return stored.merged(typed)
 
 
-def _with_own_file(view: "DeviceView", lines: "FileOptions") -> "DeviceView":
+def _object(view: Fields, key: str) -> Fields:
+    value = view.get(key)
+    return value if isinstance(value, dict) else {}
+
+
+def with_own_file(view: "DeviceView", typed: Fields) -> "DeviceView":
     """Render a device's WireGuard configuration locally, replacing the server's untrusted text."""
-    from wgmap_cluster.cli.peer_files import device_file  # noqa: PLC0415  # slow to import
+    from wgmap_cluster.peer_config.device_file import DeviceFile  # noqa: PLC0415  # slow to import
 
-    file = device_file(view)
-    dns = lines.dns_choice
+    try:
+        file = DeviceFile.parse(_object(view, "file"))
+    except ConfigError as error:
+        raise invalid_answer(ConfigError(f"the device's file: {error}")) from error
+    _, dns, mtu = _merged(view, typed)
+    warnings = dict.fromkeys([*view["warnings"], *file.dns_warnings(dns)])
     return {
         **view,
-        "config": file.render(dns, lines.mtu),
+        "config": file.render(dns, mtu),
         "dns": list(map(str, file.dns_servers(dns))),
-        "warnings": [*view["warnings"], *file.dns_warnings(dns)],
+        "mtu": mtu,
+        "warnings": list(warnings),
     }
+
+
+def with_private_key(config: str, key: "PrivateKey") -> str:
+    """Return a device's WireGuard configuration with the line PrivateKey."""
+    section, _, rest = config.partition("\n")
+    return f"{section}\nPrivateKey = {key.encode()}\n{rest}"
 
 
 def _resolver_hints(view: "DeviceView") -> list[str]:
     """Return DNS forwarding hints for a device whose configuration does not name the gateway.
 
-    ``_with_own_file`` has validated the resolver's address.
+    ``with_own_file`` has validated the resolver's address.
     """
     file = view["file"]
     if file["resolver"] in view["dns"]:
@@ -286,8 +330,7 @@ def _issue_file(
         write_image = None if qr is None else stack.enter_context(qr_code.image_file(qr))
         try:
             view = enrol(str(private_key.public))
-            section, _, rest = view["config"].partition("\n")
-            config = f"{section}\nPrivateKey = {private_key.encode()}\n{rest}"
+            config = with_private_key(view["config"], private_key)
             client.progress.stop()
             _print_advice(view)
             print_result({**view, "config": config}, config.rstrip("\n"), indent=2)

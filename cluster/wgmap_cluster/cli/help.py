@@ -39,7 +39,10 @@ EXAMPLES = {
         _ADD_TENANT,
         Example("Choose its address range", "wgmap tenant add bolt --overlay 10.20.0.0/16"),
     ),
-    "usage": (Example("Read exact totals for a bill", "wgmap usage --tenant acme --json"),),
+    "peer import": (
+        Example("Check a list of customers", "wgmap peer import customers.csv --dry-run"),
+        Example("Take over a hub", "wgmap peer import wg0.conf --tenant acme --address 192.0.2.10"),
+    ),
     "invite": (
         _INVITE,
         Example("Let 100 hosts join within two days", "wgmap invite --uses 100 --valid 2d"),
@@ -92,6 +95,9 @@ EXAMPLES = {
             "Let a customer manage its own tenant",
             "wgmap token create acme-it --role operate --tenant acme --valid 90d",
         ),
+    ),
+    "usage": (
+        Example("Export December's bill", "wgmap usage --month 2026-12 --csv > december.csv"),
     ),
     "status": (Example("Use it as a health check in a script", "wgmap status --check"),),
     "events": (Example("Stream events to another program", "wgmap events --follow --json"),),

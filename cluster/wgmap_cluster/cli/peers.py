@@ -12,7 +12,7 @@ from wgmap.cli.api_client import Client
 from wgmap.cli.output import bad
 from wgmap.cli.program import PATH
 from wgmap.errors import ConfigError, NotFoundError
-from wgmap.inputs import read_lines
+from wgmap.inputs import read_first_line
 from wgmap_cluster.cli.command import (
     Report,
     clear_list,
@@ -22,12 +22,14 @@ from wgmap_cluster.cli.command import (
     confirmed_report,
     description_option,
     given,
+    parse_duration,
     require_change,
     tenant_filter,
     tenant_option,
     with_client,
     yes_option,
 )
+from wgmap_cluster.cli.inspection import facts_of, inspect_peer
 from wgmap_cluster.cli.paging import MAX_PAGE_ROWS, print_pages, row_limit, row_limit_option
 from wgmap_cluster.cli.tables import Columns, format_fields, format_table
 from wgmap_cluster.cli.tags import confirm_tags, tag_change_options
@@ -35,6 +37,7 @@ from wgmap_cluster.cli.trust.environment import registrar_for
 from wgmap_cluster.cli.trust.registrar import peer_path
 
 if TYPE_CHECKING:
+    from wgmap_cluster.admin.api.inspection import InspectionView
     from wgmap_cluster.admin.api.peers import AddedView, PeerDetailView, PeerView, SetView
 
 MAX_SECRET_LINE_BYTES = 1024  # The server checks the length of the secret itself.
@@ -84,7 +87,7 @@ _COMMON_FIELDS = {
 FIELDS_OF_KIND = {
     "host": set(DETAIL_FIELDS.values()) - {"device_key"},
     "group": _COMMON_FIELDS,
-    "device": _COMMON_FIELDS | {"device_key", "group"},
+    "device": _COMMON_FIELDS | {"device_key", "group", "online", "last_seen"},
 }
 # The fields of a peer that show the effect of a change, if they are named unlike the request's.
 FIELDS_OF_CHANGE = {
@@ -301,7 +304,7 @@ def list_peers(client: Client, limit: int | None, **filters: Any) -> Report | No
 @tenant_option
 @with_client
 def show_peer(client: Client, name: str, tenant: str | None) -> Report:
-    """Show a peer and its mappings."""
+    """Show a peer, its mappings, and what its agent or its gateway sees now."""
     if literal_address(name):
         resolved = client.get("/v1/resolve", given({"eid": name, "tenant": tenant}))
         if resolved["owner"] is not None:
@@ -310,7 +313,8 @@ def show_peer(client: Client, name: str, tenant: str | None) -> Report:
         elif ":" in name:  # Otherwise it may be a name.
             raise NotFoundError(f"no peer has {name} in tenant {resolved['tenant']}")
     view = fetch_peer(client, name, tenant)
-    return Report(view, _format_peer(view))
+    inspection = inspect_peer(client, view)
+    return Report({**view, "inspection": inspection}, _format_peer(view, inspection))
 
 
 target_options = combine(name_argument, tenant_option, revision_option)
@@ -375,16 +379,58 @@ def delete_peer(
 
 
 @peer.command("import")
-@click.argument("file", type=PATH, help="File with one peer per line, or - for standard input.")
+@click.argument(
+    "file", type=PATH, help="A CSV file, a hub's wg0.conf or JSON lines; - is standard input."
+)
+@click.option("--dry-run", is_flag=True, help="Only check the file, and say what would be added.")
+@click.option(
+    "--out",
+    "folder",
+    type=PATH,
+    metavar="DIRECTORY",
+    default="wgmap-import",
+    show_default=True,
+    help="Private folder for the devices' files, the invitations and a hub's keys.",
+)
+@click.option(
+    "--tenant", metavar="TENANT", help="Tenant of the rows that name none. It is added if need be."
+)
+@click.option(
+    "--valid",
+    "valid_s",
+    type=parse_duration,
+    default="7d",
+    show_default=True,
+    metavar="TIME",
+    help="How long the invitations of hosts are valid.",
+)
+@click.option("--exit", is_flag=True, help="Let devices reach the Internet, unless a row says no.")
+@click.option("--with-deleted", is_flag=True, help="Add deleted tenants and peers again.")
+@click.option(
+    "--address", metavar="ADDRESS", help="For a wg0.conf: the address of the hub's uplink."
+)
+@click.option(
+    "--gateway-key", metavar="KEY", help="For a wg0.conf without PrivateKey: the hub's public key."
+)
+@click.option("--group", metavar="GROUP", help="For a wg0.conf: the hub's new group. Default: vpn.")
+@click.option(
+    "--prefix",
+    "prefixes",
+    multiple=True,
+    metavar="PREFIX",
+    help="For a wg0.conf: a further address of the hub, such as its resolver's. Repeatable.",
+)
 @with_client
-def import_peers(client: Client, file: Path) -> Report:
-    """Enrol many peers from a file of JSON lines."""
-    from wgmap_cluster.cli.peer_import import import_file  # noqa: PLC0415  # slow to import
+def import_peers(client: Client, file: Path, **options: Any) -> Report:
+    """Add customers with their devices, sites and hosts, or the peers of a hub.
+
+    The whole file is checked first, and nothing is changed if it has an error. What exists is
+    skipped, so the command can be repeated, also after an interruption.
+    """
+    from wgmap_cluster.cli.importing.run import Options, import_file  # noqa: PLC0415  # slow
 
     registrar_for(client, None).check_enrolment_by_key()
-    enrolled, unchanged = import_file(client, file)
-    text = f"{enrolled} peers enrolled, {unchanged} were there already"
-    return Report({"enrolled": enrolled, "unchanged": unchanged}, text)
+    return import_file(client, file, Options(**options))
 
 
 def list_report(
@@ -447,21 +493,21 @@ def _request_body(client: Client, options: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _read_secret(path: Path) -> str:
-    try:
-        secret = next(read_lines(path, MAX_SECRET_LINE_BYTES), b"").decode().strip()
-    except UnicodeDecodeError as error:
-        raise ConfigError(f"{path}: {error}") from error
+    secret = read_first_line(path, MAX_SECRET_LINE_BYTES).strip()
     if not secret:
         raise ConfigError(f"{path}: the first line has no secret")
     return secret
 
 
-def _format_peer(view: "PeerDetailView") -> str:
+def _format_peer(view: "PeerDetailView", inspection: "InspectionView | None") -> str:
     shown = FIELDS_OF_KIND[view["kind"]]
     fields = {title: field for title, field in DETAIL_FIELDS.items() if field in shown}
     if view["signed"] or view["signing_problem"]:
         fields["signed"] = "signed"
-    paragraphs = [format_fields(view, fields), *_format_problems(view)]
+    facts = facts_of(inspection) if inspection else {}
+    fields |= {title: title for title in facts}
+    paragraphs = [format_fields({**view, **facts}, fields), *_format_problems(view)]
+    paragraphs += map(bad, inspection["problems"] if inspection else ())
     if view["mappings"]:
         paragraphs.append(format_table(view["mappings"], MAPPING_COLUMNS))
     return "\n\n".join(paragraphs)

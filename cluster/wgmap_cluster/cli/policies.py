@@ -11,12 +11,13 @@ from wgmap.cli.api_client import Client, with_query
 from wgmap.cli.output import bad, good, warn
 from wgmap.cli.program import PATH, print_result
 from wgmap.errors import ConfigError, ExitCode, NotFoundError
-from wgmap.inputs import read_file
+from wgmap.inputs import read_text
 from wgmap_cluster.cli.command import (
     Report,
     confirm,
     confirmed_report,
     given,
+    repeatable,
     tenant_option,
     with_client,
     yes_option,
@@ -78,7 +79,8 @@ def apply_policy(client: Client, file: Path, tenant: str | None, yes: bool) -> R
         click.echo("\n".join(_format_diff(view)), err=True)
         confirm(client, "Apply this policy?", yes=yes)
     path = with_query(_PATH, {"tenant": view["tenant"]})
-    result = client.change("PUT", path, {"text": text}, view["etag"])
+    with repeatable():
+        result = client.change("PUT", path, {"text": text}, view["etag"])
     return confirmed_report(result | {"diff": view}, "in force")
 
 
@@ -158,10 +160,10 @@ def _read(path: Path) -> "Checked":
     """Read and check a policy file. Raises ConfigError."""
     from wgmap_cluster.policy import file  # noqa: PLC0415  # Other commands start faster without.
 
-    data = read_file(path, file.OPERATOR_LIMITS.text_bytes)
+    text = read_text(path, file.OPERATOR_LIMITS.text_bytes)
     try:
-        return file.parse(data.decode("utf-8-sig"))
-    except (ConfigError, UnicodeError) as error:
+        return file.parse(text)
+    except ConfigError as error:
         raise ConfigError(f"{path}: {error}") from error
 
 
@@ -179,7 +181,9 @@ def _format_diff(view: "DiffView") -> Iterator[str]:
             more = f" and {len(names) - MAX_PRINTED} more" if len(names) > MAX_PRINTED else ""
             yield f"{kind}: {', '.join(names[:MAX_PRINTED])}{more}"
     if view["changed"] and not view["loss_count"]:
-        yield "no pair of hosts in contact is known to lose anything"
+        examined = view["devices"]["examined"]
+        devices = f", nor the {_count(examined, 'device')} examined" if examined else ""
+        yield f"no pair of hosts in contact is known to lose anything{devices}"
     yield from format_losses(view)
 
 
@@ -191,6 +195,12 @@ def format_losses(view: "DiffView | TagDiffView") -> Iterator[str]:
         yield f"{bad('cuts')} {pair}: loses {' '.join(loss['loses'])}{keeps}"
     if view["loss_count"] > MAX_PRINTED:
         yield f"... and {view['loss_count'] - MAX_PRINTED} more pairs"
+    devices = view["devices"]
+    if devices["losing"]:
+        yield f"devices that lose access: {devices['losing']} of {devices['total']}"
+    if unexamined := devices["total"] - devices["examined"]:
+        subject = f"{unexamined} of the {devices['total']} devices were not examined"
+        yield f"{warn('warning')}: {subject}, as there are too many pairs; they may lose access"
     if servers := view["unreachable_servers"]:
         yield f"{warn('warning')}: the pairs that only {', '.join(servers)} knows are missing"
     for warning in view["warnings"]:

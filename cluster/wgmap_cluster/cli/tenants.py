@@ -1,11 +1,14 @@
-"""``wgmap tenant``: add, list, show, change, suspend and delete tenants."""
+"""``wgmap tenant``: add, list, show, change, suspend, delete and erase tenants."""
 
+from collections.abc import Callable
+from contextlib import suppress
+from math import inf
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from wgmap.cli.api_client import Client, path_segment
-from wgmap.errors import ExitCode
+from wgmap.errors import ExitCode, WgmapError
 from wgmap_cluster.cli.command import (
     Report,
     clear_list,
@@ -14,6 +17,7 @@ from wgmap_cluster.cli.command import (
     confirmed_report,
     description_option,
     given,
+    repeatable,
     require_change,
     with_client,
     yes_option,
@@ -242,12 +246,49 @@ def delete_tenant(client: Client, tenant: str, with_peers: bool, yes: bool) -> R
     parts = "peers, invitations and tokens" if with_peers else "invitations and tokens"
     confirm(client, f"Delete the tenant {tenant}, with its {parts}?", yes=yes)
     query = "?with_peers=true" if with_peers else ""
-    view = client.change("DELETE", _path(tenant) + query, {})
+    is_progressing = _watch_deletion(client, tenant)
+    with repeatable():
+        view = client.change_slowly("DELETE", _path(tenant) + query, is_progressing)
     notice = ""
     if count := view["unconfirmed_hosts"]:
         notice = f"{count} of its hosts did not answer; any that run may keep tunnels to each other"
     report = Report(view, f"tenant {tenant} is deleted", notice=notice)
     return _name_unconfirmed(report, view["placed_on"], view["unconfirmed_seats"])
+
+
+@tenants.command("erase")
+@tenant_argument
+@yes_option
+@with_client
+def erase_tenant(client: Client, tenant: str, yes: bool) -> Report:
+    """Erase the names of a deleted tenant.
+
+    Its instance ID, as #ID, replaces its names and descriptions, and those of its peers and people,
+    in the events, the audit trail and the usage. The servers' logs and backups keep them until they
+    age out. If the command is interrupted, run it again.
+    """
+    confirm(client, f"Erase the names of the deleted tenant {tenant} for good?", yes=yes)
+    with repeatable():
+        view = client.change("POST", f"{_path(tenant)}/erase", {})
+    placeholders = ", ".join(view["placeholders"])
+    return Report(view, f"tenant {tenant} is now {placeholders}, in {view['rows']:,} rows")
+
+
+def _watch_deletion(client: Client, tenant: str) -> Callable[[], bool]:
+    """Return a function that shows the peers that are left, and tells whether they are fewer."""
+    fewest = inf
+
+    def is_progressing() -> bool:
+        nonlocal fewest
+        with suppress(WgmapError):  # It has just gone, or the deletion reports the failure.
+            view = client.get(_path(tenant))
+            client.progress.say(f"deleting {tenant}: {view['peers']:,} peers are left")
+            if view["bytes"] < fewest:
+                fewest = view["bytes"]
+                return True
+        return False
+
+    return is_progressing
 
 
 def _name_unconfirmed(report: Report, gateway: str | None, seats: list[int]) -> Report:
@@ -280,6 +321,7 @@ def _row(view: "TenantView") -> Row:
     sizes = (size for size in (view["bytes"], view["max_bytes"]) if size is not None)
     return {
         **view,
+        "online": view["by_status"]["online"],
         "gateway": view["placed_on"] or view["gateway"],
         "memory": "/".join(f"{size / 1e6:.0f}" for size in sizes) + " MB",
         "peers": f"{view['peers']}/{view['max_peers']}" if view["max_peers"] else view["peers"],

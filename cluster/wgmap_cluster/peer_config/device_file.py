@@ -3,41 +3,46 @@
 wg-quick runs the line PostUp as root, so a client never prints a server's text. It parses the
 server's values and renders the file itself. ``admin/web/devices.js`` does the same in a browser.
 
-The operator's choices of DNS servers and MTU are arguments of the rendering, and none of those
-values. So ``wgmap`` never sends them, and a server can neither change them nor be too old for them.
+The operator's choices of endpoint, DNS servers and MTU are ``FileOptions``. The device's row keeps
+them for its next file, and what the operator types takes precedence over what a server sends.
+
+This module does without pydantic, whose import would double the time of ``wgmap device add``.
 """
 
-from collections.abc import Iterable
+import re
+from collections.abc import Callable, Iterable, Mapping
 from ipaddress import IPv4Address, IPv6Network, ip_address, ip_network
-from typing import Annotated, NamedTuple, TypeAlias
+from typing import Any, NamedTuple, Self, TypeAlias, TypeVar
 
-from pydantic import Field
 from typing_extensions import TypedDict
 
-from wgmap.addresses import HostPort, IPAddress, prefix_to_bytes
-from wgmap.config import AddressField, DomainField, HostPortField, KeyField, NetworkField, Section
+from wgmap.addresses import (
+    HostPort,
+    IPAddress,
+    IPNetwork,
+    parse_address,
+    parse_network,
+    prefix_to_bytes,
+)
 from wgmap.errors import ConfigError
 from wgmap.identifiers import PackedPrefix
 from wgmap.protocol.devices import MAX_DEVICE_MTU
 from wgmap.wg.keys import PublicKey
+from wgmap_cluster.state.peer_spec import MAX_DNS_SERVERS, FileSpec
 from wgmap_cluster.state.prefixes import Prefixes, covers, host, is_covered, is_host, nth_host, text
 
 DEFAULT_DOMAIN = "wgmap"
 EVERYTHING = [prefix_to_bytes(ip_network(each)) for each in ("0.0.0.0/0", "::/0")]
 KEEPALIVE_S = 25  # keeps a NAT mapping open, so that hosts can reach the device
-MAX_DNS_SERVERS = 4  # two resolvers, each with both IP versions
 MTU = 1280  # the default: IPv6's minimum, because there is no path MTU discovery for devices
 # The addresses of a device for an IP version that its file routes, and in which it has none.
 PLACEHOLDER_IPV4 = IPv4Address("192.0.0.8")  # the dummy address of RFC 7600
 PLACEHOLDERS_IPV6 = IPv6Network("2002:c000:8::/96")  # in that address's 6to4 prefix (RFC 3056)
 
-DnsServers: TypeAlias = Annotated[
-    tuple[AddressField, ...],
-    Field(max_length=MAX_DNS_SERVERS, description="DNS servers in place of the gateway."),
-]
-Mtu: TypeAlias = Annotated[
-    int, Field(ge=MTU, le=MAX_DEVICE_MTU, description="The line MTU, as in gateway.mtu.")
-]
+_LABEL = "[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
+_DOMAIN = re.compile(rf"(?=.{{1,180}}\Z){_LABEL}(\.{_LABEL})*")
+
+T = TypeVar("T")
 # The addresses for the line DNS. An empty tuple leaves the line out, and None is the default.
 DnsChoice: TypeAlias = tuple[IPAddress, ...] | None
 
@@ -54,6 +59,76 @@ class FileView(TypedDict):
     routes: list[str]  # the networks behind the device; with any, the default is no line DNS
 
 
+class OptionsView(TypedDict):
+    """The operator's choices for a device's file, as the API sends and takes them."""
+
+    endpoint: str | None  # HOST[:PORT]; null: the group's address and port
+    dns: list[str] | None  # null: the default; empty: the file has no line DNS
+    mtu: int
+
+
+class FileOptions(NamedTuple):
+    """The operator's choices for a device's file."""
+
+    endpoint: HostPort | None = None
+    dns: DnsChoice = None
+    mtu: int = MTU
+
+    @classmethod
+    def parse(cls, view: Mapping[str, Any]) -> Self:
+        """Parse an ``OptionsView``, in which a key may be absent. Raises ConfigError."""
+        dns = None if view.get("dns") is None else _each(view, "dns", parse_address)
+        if dns and len(dns) > MAX_DNS_SERVERS:
+            raise ConfigError(f"dns: must have at most {MAX_DNS_SERVERS} addresses")
+        mtu = view.get("mtu", MTU)
+        if not (isinstance(mtu, int) and MTU <= mtu <= MAX_DEVICE_MTU):
+            raise ConfigError(f"mtu: must be between {MTU} and {MAX_DEVICE_MTU}")
+        endpoint = _one(view, "endpoint", HostPort.parse) if view.get("endpoint") else None
+        return cls(endpoint, dns, mtu)
+
+    @classmethod
+    def of(cls, spec: FileSpec | None) -> Self:
+        """Return the options that a device's row keeps."""
+        if spec is None:
+            return cls()
+        endpoint = HostPort.parse(spec.endpoint) if spec.endpoint else None
+        dns = None if spec.dns is None else tuple(map(ip_address, spec.dns))
+        return cls(endpoint, dns, spec.mtu or MTU)
+
+    def merged(self, given: Mapping[str, Any]) -> Self:
+        """Return these options, changed by ``endpoint``, ``dns``, ``no_dns`` and ``mtu`` as typed.
+
+        An empty text for one of the first two restores its default. Raises ConfigError.
+        """
+        view: dict[str, Any] = dict(self.view())
+        if given.get("dns") and given.get("no_dns"):
+            raise ConfigError(
+                "no_dns leaves out the line DNS, so it cannot be combined with a server"
+            )
+        if given.get("dns") or given.get("no_dns"):
+            servers = [str(server) for server in given.get("dns") or ()]
+            view["dns"] = None if servers == [""] else servers
+        if given.get("endpoint") is not None:
+            view["endpoint"] = str(given["endpoint"])
+        if given.get("mtu") is not None:
+            view["mtu"] = given["mtu"]
+        return self.parse(view)
+
+    def view(self) -> OptionsView:
+        """Convert the options to JSON."""
+        return {
+            "endpoint": None if self.endpoint is None else str(self.endpoint),
+            "dns": None if self.dns is None else list(map(str, self.dns)),
+            "mtu": self.mtu,
+        }
+
+    def spec(self) -> FileSpec | None:
+        """Convert the options to the field of a device's row."""
+        dns = None if self.dns is None else tuple(server.packed for server in self.dns)
+        spec = FileSpec(str(self.endpoint or ""), dns, 0 if self.mtu == MTU else self.mtu)
+        return None if spec == FileSpec() else spec
+
+
 class Gateway(NamedTuple):
     """The gateway to which a device connects: its public key, device pools and endpoint."""
 
@@ -62,16 +137,29 @@ class Gateway(NamedTuple):
     endpoint: HostPort
 
 
-class DeviceFile(Section, extra="ignore"):
+class DeviceFile(NamedTuple):
     """The parsed values of a wg-quick file. None can contain a space, a newline or an IPv6 zone."""
 
-    addresses: tuple[NetworkField, ...]
-    resolver: AddressField
-    domain: DomainField
-    gateway_key: KeyField
-    endpoint: HostPortField
-    allowed_ips: tuple[NetworkField, ...]
-    routes: tuple[NetworkField, ...] = ()
+    addresses: tuple[IPNetwork, ...]
+    resolver: IPAddress
+    domain: str
+    gateway_key: PublicKey
+    endpoint: HostPort
+    allowed_ips: tuple[IPNetwork, ...]
+    routes: tuple[IPNetwork, ...]
+
+    @classmethod
+    def parse(cls, view: Mapping[str, Any]) -> Self:
+        """Parse a ``FileView``. Raises ConfigError, which names the key."""
+        return cls(
+            _each(view, "addresses", parse_network),
+            _one(view, "resolver", parse_address),
+            _one(view, "domain", _parse_domain),
+            _one(view, "gateway_key", PublicKey.parse),
+            _one(view, "endpoint", HostPort.parse),
+            _each(view, "allowed_ips", parse_network),
+            _each(view, "routes", parse_network) if "routes" in view else (),
+        )
 
     def dns_servers(self, choice: DnsChoice) -> tuple[IPAddress, ...]:
         """Return the addresses in the line DNS, or none if the file has no such line."""
@@ -113,11 +201,27 @@ class DeviceFile(Section, extra="ignore"):
         return "\n".join(lines) + "\n"
 
 
-def choose_dns(servers: tuple[IPAddress, ...], *, no_dns: bool) -> DnsChoice:
-    """Return the choice that ``dns`` and ``no_dns`` express. Raises ConfigError if both are set."""
-    if servers and no_dns:
-        raise ConfigError("no_dns leaves out the line DNS, so it cannot be combined with a server")
-    return () if no_dns else servers or None
+def _one(view: Mapping[str, Any], key: str, parse: Callable[[str], T]) -> T:
+    value = view.get(key)
+    if not isinstance(value, str):
+        raise ConfigError(f"{key}: expected a string, got {value!r:.80}")
+    try:
+        return parse(value)
+    except ValueError as error:
+        raise ConfigError(f"{key}: {error}") from error
+
+
+def _each(view: Mapping[str, Any], key: str, parse: Callable[[str], T]) -> tuple[T, ...]:
+    values = view.get(key)
+    if not isinstance(values, list | tuple):
+        raise ConfigError(f"{key}: expected a list, got {values!r:.80}")
+    return tuple(_one({key: value}, key, parse) for value in values)
+
+
+def _parse_domain(name: str) -> str:
+    if not _DOMAIN.fullmatch(name):
+        raise ValueError(f"{name!r:.80} is not a DNS name in lower case")
+    return name
 
 
 def values(

@@ -70,6 +70,7 @@ class LedgerEntry(Struct, frozen=True):
     invited_until: float = 0  # Unix time; 0 once its host is known to have joined
     own_key: bytes = b""  # the last certified key from a host's proof, not from an invitation
     withdrawn: tuple[str, ...] = ()  # the values taken out of its certificate since ``delivered``
+    file_options: dict[str, Any] = {}  # of a device, as ``device_file.OptionsView``
 
     @property
     def name(self) -> str:
@@ -110,9 +111,20 @@ class Ledger:
 
     @contextmanager
     def transaction(self) -> Iterator[None]:
-        """Commit all changes of the block atomically. A nested block joins the outer one."""
+        """Commit all changes of the block atomically. A nested block commits with the outer one.
+
+        If a nested block fails, only its own changes are undone.
+        """
         if self.database.in_transaction:
-            yield
+            self.database.execute("SAVEPOINT nested")
+            try:
+                yield
+            except BaseException:
+                if self.database.in_transaction:  # A full disk has undone everything.
+                    self.database.execute("ROLLBACK TO nested")
+                    self.database.execute("RELEASE nested")
+                raise
+            self.database.execute("RELEASE nested")
             return
         self.database.execute("BEGIN IMMEDIATE")
         with self.database:

@@ -3,6 +3,7 @@
 import http.client
 import json
 import re
+import select
 import ssl
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -14,6 +15,7 @@ from urllib.parse import parse_qs, quote, urlencode, urlsplit
 
 from wgmap import text
 from wgmap.cli.progress import Progress
+from wgmap.clock import now
 from wgmap.errors import (
     ChangedError,
     ConfigError,
@@ -30,6 +32,10 @@ MAX_RATE_LIMIT_WAITS = 10  # in one request; each chunk of a tenant's policy may
 MAX_RATE_LIMIT_WAIT_S = 300
 # A change waits for other servers. A revocation takes up to twice the largest staleness limit.
 CHANGE_TIMEOUT_S = 150.0
+PROGRESS_POLL_S = 1.0  # while a long change is under way
+# A connection is used again only this soon, so that no server or proxy closes it at that moment.
+REUSE_S = 1.0
+MAX_URL_BYTES = 8000  # A server or a proxy would refuse more without naming the cause.
 CHUNK_BYTES = 64 * 1024
 MAX_RESPONSE_BYTES = 1 << 30  # A list of 100,000 peers or mappings has about 30 MB.
 # The header that marks a change which another server may have made already. If all of its values
@@ -132,8 +138,58 @@ def url_targets(urls: Iterable[str], ca: Path | None) -> list[UrlTarget]:
     return targets
 
 
+_Wait: TypeAlias = Callable[[http.client.HTTPConnection], None]  # until a response begins
+
+
+class _Request(NamedTuple):
+    method: str
+    path: str
+    body: Body
+    headers: Headers
+    timeout_s: float
+    wait: _Wait | None
+
+
+class _Connections:
+    """Opens connections, and keeps the last one for the next request if ``keeps_idle`` is set."""
+
+    def __init__(self) -> None:
+        self.keeps_idle = False
+        self._idle: list[tuple[Target, http.client.HTTPConnection, float]] = []
+
+    def open(self, target: Target, timeout_s: float) -> http.client.HTTPConnection:
+        """Return a connection that nobody else uses. Raises OSError."""
+        if self._idle:
+            owner, connection, since = self._idle.pop()
+            if owner == target and now() - since < REUSE_S and not _has_answer(connection, 0):
+                connection.sock.settimeout(timeout_s)
+                return connection
+            connection.close()
+        return target.connect(timeout_s)
+
+    def release(self, target: Target, connection: http.client.HTTPConnection) -> None:
+        """Take a connection back whose response was read to its end."""
+        self.close_idle()
+        if self.keeps_idle and connection.sock is not None:
+            self._idle.append((target, connection, now()))
+        else:
+            connection.close()
+
+    def close_idle(self) -> None:
+        """Close the connection that is kept, if any."""
+        while self._idle:
+            self._idle.pop()[1].close()
+
+
+def _has_answer(connection: http.client.HTTPConnection, wait_s: float) -> bool:
+    """Return whether the server has sent something, or has closed the connection."""
+    poller = select.poll()
+    poller.register(connection.sock, select.POLLIN)
+    return bool(poller.poll(wait_s * 1000))
+
+
 class Client:
-    """A client of the admin API, with failover between servers and a connection per request.
+    """A client of the admin API, with failover between servers.
 
     A request goes to the next server even if the last one may have received it, so one of its
     copies can arrive after later changes. A change that may give a right must therefore name the
@@ -161,9 +217,20 @@ class Client:
         )
         self._token = token
         self._headers = headers or {}
+        self._connections = _Connections()
         self.warnings: list[str] = []
         self.progress = progress or Progress("wgmap")
         self.progress.say(f"waiting for the server at {self.targets[0]}")
+
+    @contextmanager
+    def keeping_alive(self) -> Iterator[None]:
+        """Let requests that follow each other share a connection, and close it at the end."""
+        self._connections.keeps_idle = True
+        try:
+            yield
+        finally:
+            self._connections.keeps_idle = False
+            self._connections.close_idle()
 
     def socket_path(self) -> Path:
         """Return the path of the admin socket; raises ConfigError if the client uses TCP."""
@@ -216,6 +283,24 @@ class Client:
         with self._request(method, path, data, CHANGE_TIMEOUT_S, headers) as response:
             return _read_json(response)
 
+    def change_slowly(self, method: str, path: str, is_progressing: Callable[[], bool]) -> Any:
+        """Send a change that may take minutes, and return the JSON response.
+
+        ``is_progressing`` is called every second, and may send requests. The wait for the response
+        begins anew whenever it returns True.
+        """
+
+        def wait(connection: http.client.HTTPConnection) -> None:
+            deadline = now() + CHANGE_TIMEOUT_S
+            while not _has_answer(connection, PROGRESS_POLL_S):
+                if is_progressing():
+                    deadline = now() + CHANGE_TIMEOUT_S
+                elif now() > deadline:
+                    raise TimeoutError
+
+        with self._request(method, path, b"{}", CHANGE_TIMEOUT_S, wait=wait) as response:
+            return _read_json(response)
+
     def read_etag(self, path: str) -> int:
         """Return the ETag of a peer, a group, a tenant or a policy, for ``change``.
 
@@ -243,8 +328,17 @@ class Client:
 
     @contextmanager
     def _request(
-        self, method: str, path: str, body: Body, timeout_s: float, headers: Headers | None = None
+        self,
+        method: str,
+        path: str,
+        body: Body,
+        timeout_s: float,
+        headers: Headers | None = None,
+        *,
+        wait: _Wait | None = None,
     ) -> Iterator[http.client.HTTPResponse]:
+        if len(path) > MAX_URL_BYTES:
+            raise ConfigError(f"a name or a search is too long: over {MAX_URL_BYTES} bytes in all")
         headers = self._headers | (headers or {})
         if token := self._token() if callable(self._token) else self._token:
             headers["Authorization"] = f"Bearer {token}"
@@ -253,7 +347,8 @@ class Client:
         for remaining in reversed(range(len(self.targets))):
             has_yielded = False
             try:
-                with _exchange(self.targets[0], timeout_s, method, path, body, headers) as response:
+                request = _Request(method, path, body, headers, timeout_s, wait)
+                with _exchange(self._connections, self.targets[0], request) as response:
                     if _ERRORS_BY_STATUS.get(response.status) is UnavailableError:
                         _read_json(response)  # raises the error
                     if warning := response.getheader(WARNING):
@@ -296,36 +391,50 @@ class _NotConnectedError(UnavailableError):
 
 @contextmanager
 def _exchange(
-    target: Target, timeout_s: float, method: str, path: str, body: Body, headers: Headers
+    connections: _Connections, target: Target, request: _Request
 ) -> Iterator[http.client.HTTPResponse]:
     """Send an HTTP request to one API server, and yield the response.
 
     After a 429 (rate limit) it waits and retries, unless the body is a stream.
     """
     if isinstance(target, UrlTarget):
-        path = target.base + path
+        request = request._replace(path=target.base + request.path)
     try:
-        connection = target.connect(timeout_s)
+        connection = connections.open(target, request.timeout_s)
     except OSError as error:
         raise _NotConnectedError(_describe(target, error)) from error
+    is_complete = False
     try:
-        response = _send(connection, method, path, body, headers)
-        for _ in range(0 if isinstance(body, Iterator) else MAX_RATE_LIMIT_WAITS):
+        response = _send(connection, request)
+        for _ in range(0 if isinstance(request.body, Iterator) else MAX_RATE_LIMIT_WAITS):
             if response.status != HTTPStatus.TOO_MANY_REQUESTS:
                 break
             connection.close()
             time.sleep(_retry_after_s(response))
-            connection = target.connect(timeout_s)
-            response = _send(connection, method, path, body, headers)
+            connection = target.connect(request.timeout_s)
+            response = _send(connection, request)
         yield response
+        is_complete = response.isclosed()
     except TimeoutError as error:
-        raise UnavailableError(f"{target}: no answer in {timeout_s:.0f} s") from error
+        reason = f"{target}: no answer in {request.timeout_s:.0f} s"
+        raise UnavailableError(_with_advice(reason, request)) from error
     except OSError as error:
-        raise UnavailableError(_describe(target, error)) from error
+        raise UnavailableError(_with_advice(_describe(target, error), request)) from error
     except http.client.HTTPException as error:
-        raise UnavailableError(f"{target}: incomplete answer ({error!r})") from error
+        reason = f"{target}: incomplete answer ({error!r})"
+        raise UnavailableError(_with_advice(reason, request)) from error
     finally:
-        connection.close()
+        if is_complete:
+            connections.release(target, connection)
+        else:
+            connection.close()
+
+
+def _with_advice(failure: str, request: _Request) -> str:
+    """Say what became of a request that was sent, and got no answer."""
+    if request.method == "GET":
+        return failure
+    return f"{failure}; the change may be done, in part or whole, or may still go on"
 
 
 def _retry_after_s(response: http.client.HTTPResponse) -> int:
@@ -345,16 +454,16 @@ def with_query(path: str, query: Values | None) -> str:
     return f"{path}?{urlencode(query, doseq=True)}" if query else path
 
 
-def _send(
-    connection: http.client.HTTPConnection, method: str, path: str, body: Body, headers: Headers
-) -> http.client.HTTPResponse:
+def _send(connection: http.client.HTTPConnection, request: _Request) -> http.client.HTTPResponse:
     try:
-        connection.request(method, path, body, headers)
+        connection.request(request.method, request.path, request.body, request.headers)
     except (BrokenPipeError, ConnectionResetError):
         # The server may have rejected the request before reading all of it. Its response says why.
         with suppress(OSError, http.client.HTTPException):
             return connection.getresponse()
         raise
+    if request.wait is not None:
+        request.wait(connection)
     return connection.getresponse()
 
 

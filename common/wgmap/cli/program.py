@@ -11,7 +11,9 @@ import os
 import re
 import sys
 import textwrap
-from collections.abc import Iterator, Mapping, Sequence
+from collections import UserDict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from importlib import import_module
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -34,6 +36,21 @@ class Example(NamedTuple):
     command_line: str
 
 
+class LazyCommands(UserDict[str, Any]):
+    """A program's commands by name. One given as ``MODULE:NAME`` is imported at first use."""
+
+    on_load: Callable[[click.Command], None]  # prepares an imported command; `finalize` sets it
+
+    def __getitem__(self, name: str) -> click.Command:
+        """Return a command, and import its module if that has not happened yet."""
+        if isinstance(self.data[name], str):
+            module, _, attribute = self.data[name].partition(":")
+            self.data[name] = getattr(import_module(module), attribute)
+            self.on_load(self.data[name])
+        command: click.Command = self.data[name]
+        return command
+
+
 class Program(click.Group):
     """The top-level command of a program. Its help lists the commands by task.
 
@@ -50,6 +67,7 @@ class Program(click.Group):
         **settings: Any,
     ) -> None:
         super().__init__(*arguments, **settings)
+        self.commands: LazyCommands = LazyCommands(self.commands)
         self.sections = sections or {}
         self.examples = examples or {}
 
@@ -120,7 +138,9 @@ def finalize(program: Program, *global_options: click.Option) -> None:
     click.version_option(__version__, message="wgmap %(version)s")(program)
     program.add_command(_completion_command(program))
     program.add_command(_manual_command(program))
-    for context in walk(program):
+    root = click.Context(program, None, program.name, **program.context_settings)
+
+    def prepare(context: click.Context) -> None:
         command = context.command
         command.params.extend(global_options)
         # click would cut a long summary with "...", but it wraps an explicit one.
@@ -128,6 +148,16 @@ def finalize(program: Program, *global_options: click.Option) -> None:
         if examples := format_examples(context):
             # \b keeps click from wrapping the lines of a paragraph.
             command.epilog = f"\b\nExamples:\n{textwrap.indent(examples, '  ')}"
+
+    def prepare_all(command: click.Command) -> None:
+        for context in walk(command, root):
+            prepare(context)
+
+    prepare(root)
+    program.commands.on_load = prepare_all
+    for command in program.commands.data.values():
+        if isinstance(command, click.Command):
+            prepare_all(command)
     program.epilog = f"{program.epilog or ''}\n\n{EPILOG}".lstrip()
 
 

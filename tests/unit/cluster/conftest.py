@@ -11,7 +11,7 @@ from wgmap_cluster.admin.policy_jobs import Allowance, Job, JobResult
 def policy_jobs_in_process(monkeypatch: pytest.MonkeyPatch) -> None:
     """Save the start of a process for each job. ``admin/test_policy_child.py`` has real ones."""
 
-    async def run(job: Job, _allowance: Allowance) -> JobResult:
+    async def run(_server: object, job: Job, _allowance: Allowance) -> JobResult:
         return policy_jobs.answer(msgspec.msgpack.decode(msgspec.msgpack.encode(job), type=Job))
 
-    monkeypatch.setattr(policy_child, "run_child", run)
+    monkeypatch.setattr(policy_child.ForkServer, "run", run)

@@ -8,7 +8,7 @@ from support.documents import pages
 from support.documents.pages import GUIDES, WORKSTATION, Step
 
 FOR_PROVIDERS = "customers/public-addresses", "customers/handoff"
-FOLLOWED = ("start/quickstart", "deploy/wg-quick", *FOR_PROVIDERS, *GUIDES)
+FOLLOWED = ("start/quickstart", "deploy/wg-quick", *FOR_PROVIDERS, *pages.MONTH, *GUIDES)
 
 
 @pytest.mark.parametrize("name", FOLLOWED)

@@ -4,7 +4,9 @@ from pathlib import Path
 
 import msgspec
 
+from wgmap import inputs
 from wgmap.cli.api_client import Client, url_targets
+from wgmap.config import MAX_FILE_BYTES
 from wgmap.errors import ConfigError, UnavailableError
 from wgmap.protocol.shared_gateways import (
     MACHINE_VERSION,
@@ -72,7 +74,4 @@ class Api:
 
 def read_text(path: Path) -> str:
     """Return a file's text without the white space around it. Raises ConfigError."""
-    try:
-        return path.read_text(errors="replace").strip()
-    except OSError as error:
-        raise ConfigError(f"{path}: {error.strerror}") from error
+    return inputs.read_text(path, MAX_FILE_BYTES).strip()

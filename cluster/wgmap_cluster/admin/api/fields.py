@@ -9,15 +9,18 @@ from typing import Annotated, TypeAlias
 from pydantic import AfterValidator, Field, PlainValidator, StringConstraints, WithJsonSchema
 
 from wgmap.addresses import IPNetwork, prefix_from_bytes, prefix_to_bytes
-from wgmap.config import NetworkField, explained
+from wgmap.config import AddressField, NetworkField, explained
 from wgmap.errors import UnavailableError
 from wgmap.identifiers import PackedPrefix, PeerNumber, TenantId
+from wgmap.protocol.devices import MAX_DEVICE_MTU
 from wgmap.protocol.shared_gateways import SEATS
+from wgmap_cluster.peer_config.device_file import MTU
 from wgmap_cluster.state.commands import Reason
 from wgmap_cluster.state.peer_spec import (
     DESCRIPTION_PATTERN,
     MAX_CERTIFICATE_BYTES,
     MAX_DESCRIPTION,
+    MAX_DNS_SERVERS,
 )
 from wgmap_cluster.state.prefixes import MAX_PREFIXES
 from wgmap_cluster.state.state import State
@@ -31,16 +34,23 @@ GatewayName: TypeAlias = Annotated[
     StringConstraints(strict=True, pattern="^[a-z0-9][a-z0-9-]{0,60}$"),
     explained("must be 1 to 61 small letters, digits or '-' that begin with a letter or digit"),
 ]
+DnsServers: TypeAlias = Annotated[
+    tuple[AddressField, ...],
+    Field(max_length=MAX_DNS_SERVERS, description="DNS servers in place of the gateway."),
+]
+Mtu: TypeAlias = Annotated[
+    int, Field(ge=MTU, le=MAX_DEVICE_MTU, description="The line MTU, as in gateway.mtu.")
+]
 TENANT_NAME_PATTERN = "[a-z0-9][a-z0-9_.-]{0,62}"
 MAX_TENANT = TenantId((1 << 32) - 1)
 
 
 def _check_tenant_name(name: object) -> str:
-    if isinstance(name, str) and re.fullmatch(TENANT_NAME_PATTERN, name) and not name.isdigit():
+    if isinstance(name, str) and re.fullmatch(TENANT_NAME_PATTERN, name):
         return name
     raise ValueError(
         f"{name!r:.80} is not 1 to 63 small letters, digits, '_', '.' or '-' that begin with a"
-        " letter or digit; nor may a tenant's name be a number"
+        " letter or digit"
     )
 
 

@@ -1,6 +1,7 @@
 """Peer counts and warnings, for the first page of the web UI and for ``wgmap status``."""
 
 from collections.abc import Callable, Iterator
+from itertools import islice
 from operator import attrgetter, itemgetter
 
 from typing_extensions import TypedDict
@@ -144,6 +145,7 @@ class FleetSummary:
         warnings += self._unsigned_warnings(tenant)
         if tenant is None:
             warnings += self._omission_warnings()
+            warnings += self._deletion_warnings()
         hosts = fleet.count(HOSTS, tenant)
         online = fleet.count(HOSTS_ONLINE, tenant)
         offline = fleet.count(HOSTS_OFFLINE, tenant)
@@ -182,6 +184,13 @@ class FleetSummary:
                     "invite those again with --replace (docs/reference/signing.md), or delete them"
                 )
                 yield {"tenant": label, "what": what, "fix": fix}
+
+    def _deletion_warnings(self) -> Iterator[WarningView]:
+        """Warn of the tenants whose deletion is under way, or was interrupted."""
+        for entry in islice(self._fleet.tenants.in_order("name", "deleting", None), MAX_WARNINGS):
+            name = entry.row.name
+            fix = f"unless that is still running, repeat wgmap tenant delete {name} --with-peers"
+            yield {"tenant": name, "what": f"tenant {name} is partly deleted", "fix": fix}
 
     def _omission_warnings(self) -> Iterator[WarningView]:
         """Say how many more tenants have a trouble than the warnings name."""

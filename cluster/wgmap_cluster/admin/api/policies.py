@@ -85,6 +85,7 @@ class DiffView(TypedDict):
     rules: RuleChanges
     losses: list[LossView]  # at most 1,000
     loss_count: int
+    devices: policy_diff.DeviceCounts
     unreachable_servers: list[str]  # Their pairs are missing from the losses.
     warnings: list[str]
 
@@ -97,6 +98,7 @@ class TagDiffView(TypedDict):
     removed: list[str]
     losses: list[LossView]  # at most 1,000
     loss_count: int
+    devices: policy_diff.DeviceCounts
     unreachable_servers: list[str]  # Their pairs are missing from the losses.
     warnings: list[str]  # other reasons why pairs are missing
 
@@ -182,7 +184,8 @@ class Policies:
     ) -> DiffView:
         """Check a policy, and show the rules that would change and the pairs that would be cut.
 
-        A pair of peers counts if one of the two has looked the other up within the TTL.
+        A pair of peers counts if one of the two has looked the other up within the TTL, or if one
+        is a device.
         """
         async with self._admitted(caller):
             number = self._find_tenant(caller, tenant)
@@ -203,6 +206,7 @@ class Policies:
             "rules": policy_diff.compare_rules(old.rule_set if old else RuleSet(), new.rule_set),
             "losses": losses.listed,
             "loss_count": losses.count,
+            "devices": losses.devices,
             "unreachable_servers": losses.unreachable_servers,
             "warnings": policy_diff.warnings(new.rule_set, enrolled, is_first=old is None),
         }
@@ -223,15 +227,12 @@ class Policies:
             "removed": [tag for tag in peer.spec.tags if tag not in tags],
             "losses": [],
             "loss_count": 0,
+            "devices": {"total": 0, "examined": 0, "losing": 0},
             "unreachable_servers": [],
             "warnings": [],
         }
         policy = self._content(peer.tenant)
         if policy is None or tags == peer.spec.tags:
-            return view
-        if peer.spec.is_device:
-            if view["removed"]:
-                view["warnings"] = ["pairs may be cut: the servers know no contacts of a device"]
             return view
         try:
             losses = await self._tag_losses(peer, tags, policy, caller)
@@ -241,6 +242,7 @@ class Policies:
             return view
         view["losses"] = losses.listed
         view["loss_count"] = losses.count
+        view["devices"] = losses.devices
         view["unreachable_servers"] = losses.unreachable_servers
         return view
 

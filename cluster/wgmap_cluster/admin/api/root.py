@@ -11,15 +11,19 @@ from wgmap_cluster.admin.api import openapi
 from wgmap_cluster.admin.api.audit import AuditTrail
 from wgmap_cluster.admin.api.backup import Backups
 from wgmap_cluster.admin.api.barrier import ReadBarrier
+from wgmap_cluster.admin.api.certificates import Certificates
 from wgmap_cluster.admin.api.confirmations import Confirmations
 from wgmap_cluster.admin.api.contacts import Contacts
 from wgmap_cluster.admin.api.devices import Devices
+from wgmap_cluster.admin.api.erasure import Erasure
 from wgmap_cluster.admin.api.events import EventHub
 from wgmap_cluster.admin.api.executor import Executor
 from wgmap_cluster.admin.api.fleet import FleetSummary
 from wgmap_cluster.admin.api.gateways import Gateways
 from wgmap_cluster.admin.api.groups import Groups
 from wgmap_cluster.admin.api.history import History
+from wgmap_cluster.admin.api.imports import Imports
+from wgmap_cluster.admin.api.inspection import Inspection
 from wgmap_cluster.admin.api.invitations import Invitations
 from wgmap_cluster.admin.api.mappings import Mappings
 from wgmap_cluster.admin.api.peers import Peers
@@ -91,6 +95,8 @@ class AdminApi:
         self.revocations = Revocations(machine, confirmations, responders)
         self.mappings = Mappings(machine, log, staleness_s, self.fleet)
         self.tenants = Tenants(machine, log, execute, confirmations, self.fleet)
+        self.erasure = Erasure(machine, execute)
+        self.certificates = Certificates(machine, execute)
         self.policies = Policies(machine, log, execute, confirmations, self.meter, responders)
         self.tokens = Tokens(machine, log, execute, confirmations, self.fleet)
         self.invitations = Invitations(machine, log, execute)
@@ -98,6 +104,8 @@ class AdminApi:
         self.upgrades = Upgrades(machine, log, execute)
         self.backups = Backups(config.server, machine, log, execute)
         self.usage = UsageReports(self.name, machine, log, responders)
+        self.inspection = Inspection(self.name, machine, log, responders)
+        self.imports = Imports(machine, execute, self.invitations)
         self.audit_trail = AuditTrail(machine)
         self.contacts = Contacts(self.name, machine, log, responders)
         self.events = EventHub(machine, log, self.barrier, self.is_current)
@@ -138,6 +146,8 @@ class AdminApi:
                 *self.revocations.routes(),
                 *self.events.with_positions(self.mappings.routes()),
                 *self.events.with_positions(self.tenants.routes()),
+                *self.erasure.routes(),
+                *self.certificates.routes(),
                 *self.policies.routes(),
                 *self.events.with_positions(self.invitations.routes()),
                 *self.tokens.routes(),
@@ -145,6 +155,8 @@ class AdminApi:
                 *self.upgrades.routes(),
                 *self.backups.routes(),
                 *self.usage.routes(),
+                *self.inspection.routes(),
+                *self.imports.routes(),
                 *self.audit_trail.routes(),
                 *self.contacts.routes(),
                 *self.events.routes(),

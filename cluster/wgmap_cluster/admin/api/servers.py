@@ -24,7 +24,7 @@ from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Role, Server
 from wgmap_cluster.stream.watch import follow
 
-REMOVE_TIMEOUT_S = 20.0
+REMOVE_TIMEOUT_S = 30.0
 BARRIER_TIMEOUT_S = 2.0
 ANSWER_TIMEOUT_S = 5.0
 

@@ -24,7 +24,14 @@ from wgmap.cli.api_client import REPETITION, WARNING
 from wgmap.clock import now
 from wgmap.config import describe_validation_error
 from wgmap.daemon.log import Logger
-from wgmap.errors import ConfigError, ForbiddenError, TooFastError, UnavailableError, WgmapError
+from wgmap.errors import (
+    ConfigError,
+    ForbiddenError,
+    TooFastError,
+    TooLargeError,
+    UnavailableError,
+    WgmapError,
+)
 from wgmap.limits.token_bucket import RateLimiter
 from wgmap.net import unix
 from wgmap.protocol.shared_gateways import VERSION_HEADER
@@ -175,8 +182,13 @@ async def _special_arguments(route: Route, request: web.Request) -> dict[str, An
         arguments["chunks"] = _stream_body(request)
     arguments |= _header_arguments(route, request)
     if "body" in route.hints:
+        limit = _body_limit(route, request[CALLER])
         try:
-            data = await request.clone(client_max_size=_body_limit(route, request[CALLER])).read()
+            data = await request.clone(client_max_size=limit).read()
+        except web.HTTPRequestEntityTooLarge as error:
+            raise TooLargeError(
+                f"the body: over {limit} bytes; send it in smaller parts"
+            ) from error
         except (ConnectionError, web.RequestPayloadError) as error:
             raise ConfigError("the body is malformed, or stopped before its end") from error
         arguments["body"] = parse_body(data, route.hints["body"])

@@ -78,6 +78,13 @@ export async function get(path, options) {
   return (await request(path, options)).json();
 }
 
+// Save a response as a file. A plain link would lack the token.
+export async function download(path, name) {
+  const href = URL.createObjectURL(await (await request(path)).blob());
+  Object.assign(document.createElement("a"), { href, download: name }).click();
+  setTimeout(() => URL.revokeObjectURL(href), 60_000);
+}
+
 // Send a write request. A revision goes into If-Match, so a stale one gets 412 Precondition Failed.
 export async function change(method, path, body = {}, revision = null) {
   const headers = { "Content-Type": "application/json" };

@@ -19,6 +19,7 @@ import { tenantInput } from "./tenant_input.js";
 import { Tenants } from "./tenants.js";
 import * as timeline from "./timeline.js";
 import { Tokens } from "./tokens.js";
+import { Usage } from "./usage.js";
 
 const STATUS_MS = 1000;
 const HISTORY_MS = 5000;
@@ -52,6 +53,7 @@ function makeViews() {
     tokens: session.isAdmin() && new Tokens(),
     contacts: isStaff && new Contacts(panel.open),
     cluster: isStaff && { show: showCluster, refresh: fetchFleet, draw: () => update(main, clusterParts()) },
+    usage: isStaff && new Usage(),
   };
   return Object.fromEntries(Object.entries(all).filter(([, view]) => view));
 }

@@ -12,7 +12,6 @@ import { isInSignedTenant, signingAdvice, unlessSigned } from "./signing.js";
 import { tenantField } from "./tenant_input.js";
 
 const KEEPALIVE_S = 25;
-const MTU = 1280;
 const WORD = /^[\w.:/+=[\]-]+$/; // an address, prefix, name, key or endpoint
 const NO_X25519 =
   "This browser cannot make a WireGuard key, because it lacks X25519 in WebCrypto. Use a current browser or the" +
@@ -98,17 +97,18 @@ function askForDevice(gateways) {
 export function rekey(device, done) {
   if (isInSignedTenant(device)) return tell(device.name, signingAdvice("a new key", `wgmap device rekey ${device.name}`));
   const key = keyField();
-  const dns = dnsField();
+  const dns = dnsField("as in its last file");
   ask({
     title: `Replace the key of ${device.name}?`,
-    parts: [make("p", { class: "soft" }, "Whoever has its present key is cut off. The device keeps its name, addresses and tags."), key.element, ...dns.elements],
+    parts: [make("p", { class: "soft" }, "Whoever has its present key is cut off. The device keeps its name, addresses and tags, and its file the other values."), key.element, ...dns.elements],
     verb: "Replace",
     isDangerous: true,
     submit: async () => {
       // The config is fetched first, so that no request can fail after the key has changed.
       const shown = await fetchFile(device, dns.choice());
       const { publicKey, privateKey } = await key.pair();
-      await change("PATCH", peerPath(device), { device_key: publicKey }, device.revision);
+      const options = shown.options && { file_options: shown.options };
+      await change("PATCH", peerPath(device), { device_key: publicKey, ...options }, device.revision);
       reveal(shown, privateKey);
       done();
     },
@@ -124,7 +124,7 @@ export async function showFile(device) {
 // Return the button that shows a device's config again, with other DNS servers.
 function chooseDnsButton(device) {
   function onclick() {
-    const dns = dnsField();
+    const dns = dnsField("as in its last file", "Only for this copy: the choice is not stored.");
     const submit = async () => reveal(await fetchFile(device, dns.choice()), null, chooseDnsButton(device));
     ask({ title: `DNS in the file of ${device.name}`, parts: dns.elements, verb: "Show", submit });
   }
@@ -141,8 +141,8 @@ async function fetchFile({ name, tenant }, choice) {
 
 // Return the fields for the line DNS, and a function that returns the choice as fields of the API: {dns}, {no_dns},
 // or {} for the default. The server validates the addresses.
-function dnsField() {
-  const input = textInput("dns", { placeholder: "the gateway, or such as 192.168.1.10" });
+function dnsField(byDefault = "the gateway", hint = null) {
+  const input = textInput("dns", { placeholder: `${byDefault}, or such as 192.168.1.10` });
   const none = make("input", { id: "no-dns", type: "checkbox", onchange: () => (input.disabled = none.checked) });
 
   function choice() {
@@ -152,7 +152,7 @@ function dnsField() {
   }
 
   const elements = [
-    field("DNS servers", input, "Only for this file: the choice is not stored."),
+    field("DNS servers", input, hint),
     make("label", { class: "check" }, none, "No DNS: the device keeps its own resolver"),
   ];
   return { elements, choice };
@@ -183,14 +183,16 @@ async function generateKeyPair() {
 
 // Return a device's name, and its config as device_file.py renders it. The server's own text is not
 // used, because wg-quick would run an injected PostUp line as root. `choice` is that of dnsField.
-function withOwnFile({ name, warnings, file }, choice) {
+// `options` are those to store for the device, or null if the operator has chosen nothing.
+function withOwnFile({ name, warnings, file, file_options: stored }, choice) {
+  const chosen = choice.no_dns ? [] : choice.dns;
   const isRouter = file.routes?.length > 0;
-  const servers = choice.dns ?? (choice.no_dns || isRouter ? [] : [file.resolver]);
+  const servers = chosen ?? stored.dns ?? (isRouter ? [] : [file.resolver]);
   const lines = [
     "[Interface]",
     `Address = ${listOfWords(...file.addresses)}`,
     ...(servers.length ? [`DNS = ${listOfWords(...servers, file.domain)}`] : []),
-    `MTU = ${MTU}`,
+    `MTU = ${listOfWords(stored.mtu)}`,
     "",
     "[Peer]",
     `PublicKey = ${listOfWords(file.gateway_key)}`,
@@ -199,7 +201,7 @@ function withOwnFile({ name, warnings, file }, choice) {
     `PersistentKeepalive = ${KEEPALIVE_S}`,
   ];
   const hints = servers.includes(file.resolver) ? [] : [`For the names of peers, forward the domain ${listOfWords(file.domain)} to ${listOfWords(file.resolver)}.`];
-  return { name, warnings, hints, config: `${lines.join("\n")}\n` };
+  return { name, warnings, hints, options: chosen ? { ...stored, dns: chosen } : null, config: `${lines.join("\n")}\n` };
 }
 
 function listOfWords(...values) {

@@ -13,7 +13,7 @@ export function make(name, attributes = {}, ...children) {
 }
 
 // Replace an element's children. Unchanged children are kept, with their focus, selection and
-// listeners.
+// listeners. A child that fills itself later has a `data-live` of its own, so that no lookalike stays in its place.
 export function update(parent, children) {
   children.forEach((child, index) => {
     const old = parent.children[index];
@@ -83,6 +83,13 @@ export function number(value) {
 
 export function counted(count, noun) {
   return `${number(count)} ${noun}${count === 1 ? "" : "s"}`;
+}
+
+const SIZE_UNITS = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
+
+export function size(bytes) {
+  const power = bytes ? Math.floor(Math.log2(bytes) / 10) : 0;
+  return `${number(bytes / 1024 ** power)} ${SIZE_UNITS[power]}`;
 }
 
 export function duration(seconds) {

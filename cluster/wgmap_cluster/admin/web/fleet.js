@@ -62,8 +62,8 @@ export class Fleet {
     );
     update(this.summary, [make("div", { class: "notices", id: "warnings" }, fleet.warnings.map(warning)), make("div", { class: "figures" }, figures), sum(fleet)]);
     update(this.tenant, tenant ? tenantFacts(tenant) : []);
-    const totals = tenant && (await fetchUsage(tenant.name));
-    if (asked === this.asked) update(this.usage, totals ? usageFacts(totals) : []);
+    const usage = tenant && (await fetchUsage(tenant.name));
+    if (asked === this.asked) update(this.usage, usage ? usageFacts(usage) : []);
   }
 
   // Draw the data that app.js polls for all views. `trouble` is a sentence about an unhealthy

@@ -5,17 +5,18 @@ import { get, peerPath } from "./api.js";
 import { rekey, showFile } from "./devices.js";
 import { outcome } from "./dialogs.js";
 import { facts, make, mono, number, update, words } from "./dom.js";
+import { inspection } from "./inspection.js";
 import { confirm, edit } from "./peer_changes.js";
 import { statusChip } from "./peer_status.js";
 import { CONNECTIONS, lastSeen } from "./peers.js";
 import { rowOf } from "./rows.js";
 import * as session from "./session.js";
 import { isInSignedTenant } from "./signing.js";
-import { fetchDeviceUsage } from "./usage.js";
 
 const panel = document.getElementById("panel");
 let details = null; // the last response about the peer
 let asked = 0; // a request counter; only the latest request's response is shown
+let live = { key: null, element: null }; // the inspection of the open peer, which outlives a refresh
 let opener = null; // the element that gets the focus back
 
 // Return the peer that the URL names, or null.
@@ -31,6 +32,7 @@ function record({ name, tenant }) {
 export function close() {
   if (shown() === null) return false; // A panel that is still loading counts as shown, and is cancelled.
   panel.hidden = true;
+  live = { key: null, element: null };
   address.record({ peer: "" });
   (opener?.isConnected ? opener : rowOf(opener?.dataset.key))?.focus();
   return true;
@@ -55,10 +57,9 @@ export async function refresh() {
   panel.hidden = false;
 }
 
-// Return a peer. A group also has `asGroup`, with its members and its pool, and a device has `usage`.
+// Return a peer. A group also has `asGroup`, with its members and its pool.
 async function fetchDetails({ name, tenant }) {
   const peer = await get(peerPath({ name, tenant }));
-  if (peer.kind === "device") return { ...peer, usage: await fetchDeviceUsage(peer) };
   if (peer.kind !== "group") return peer;
   return { ...peer, asGroup: await get(`/v1/groups/${encodeURIComponent(name)}?tenant=${peer.tenant}`) };
 }
@@ -98,8 +99,15 @@ function content(peer) {
       ["settings", settings(peer)],
       ...{ host: hostFacts, group: groupFacts, device: deviceFacts }[peer.kind](peer),
     ]),
+    ...(peer.kind === "group" || peer.revoked ? [] : [inspectionOf(peer)]),
     ...(isHost && !session.isTenant() ? [make("h2", {}, "Mappings"), make("div", { class: "notices" }, mappings(peer))] : []),
   ];
+}
+
+function inspectionOf(peer) {
+  const key = JSON.stringify([peer.tenant, peer.name, peer.revision, peer.status]);
+  if (live.key !== key) live = { key, element: inspection(peer) };
+  return live.element;
 }
 
 function hostFacts(peer) {
@@ -122,7 +130,7 @@ function groupFacts({ asGroup: group }) {
 }
 
 function deviceFacts(peer) {
-  return [["public key", mono(peer.device_key)], ["usage", peer.usage]];
+  return [["public key", mono(peer.device_key)]];
 }
 
 function settings(peer) {

@@ -143,7 +143,7 @@ export function edit(peer, done) {
       const body = { name: name.value.trim(), description: description.value.trim(), prefixes: splitWords(prefixes.value), tags: splitWords(tags.value) };
       if (peer.kind === "host") body.group = group.value.trim();
       const diff = await change("POST", peerPath(peer, "/diff"), { tags: body.tags });
-      const mayCut = diff.loss_count || diff.warnings.length || diff.unreachable_servers.length;
+      const mayCut = diff.loss_count || diff.warnings.length || diff.unreachable_servers.length || diff.devices.total > diff.devices.examined;
       if (mayCut) confirmTags(peer, diff, () => save(peer, body, done));
       else await save(peer, body, done);
     },

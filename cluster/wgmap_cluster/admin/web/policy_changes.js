@@ -53,18 +53,24 @@ function ruleChanges(rules) {
 // Return the elements that show a policy or tag diff: the peer pairs that lose access, and the
 // warnings.
 export function effects(diff) {
-  const warnings = [missingServers(diff.unreachable_servers), ...diff.warnings].filter(Boolean);
+  const warnings = [missingServers(diff.unreachable_servers), unexamined(diff.devices), ...diff.warnings].filter(Boolean);
   return [...losses(diff), ...warnings.map((warning) => outcome("warn", warning))];
 }
 
-function losses({ losses: listed, loss_count: count }) {
-  if (!count) return [make("p", { class: "soft" }, "No pair in contact is known to lose anything.")];
+function losses({ losses: listed, loss_count: count, devices }) {
+  const examined = devices.examined ? `, nor the ${counted(devices.examined, "device")} examined` : "";
+  if (!count) return [make("p", { class: "soft" }, `No pair of hosts in contact is known to lose anything${examined}.`)];
   const items = listed.slice(0, MAX_SHOWN).map(({ source, destination, loses, keeps }) => {
     const rest = keeps.length ? [" and keeps ", words(keeps, "tag mono")] : [];
     return make("li", {}, make("b", {}, `${source} → ${destination}`), " loses ", words(loses, "tag mono"), rest);
   });
   const more = count > items.length ? make("li", { class: "soft" }, `and ${number(count - items.length)} more`) : null;
-  return [outcome("bad", `It cuts connections of ${counted(count, "pair")} in contact, also open ones.`), make("ul", { id: "losses", class: "reasons", tabindex: 0 }, items, more)];
+  const ofDevices = devices.losing ? ` Devices that lose access: ${number(devices.losing)} of ${number(devices.total)}.` : "";
+  return [outcome("bad", `It cuts connections of ${counted(count, "pair")}, also open ones.${ofDevices}`), make("ul", { id: "losses", class: "reasons", tabindex: 0 }, items, more)];
+}
+
+function unexamined({ total, examined }) {
+  return total > examined ? `${number(total - examined)} of the ${number(total)} devices were not examined, as there are too many pairs. They may lose access.` : null;
 }
 
 function missingServers(servers) {

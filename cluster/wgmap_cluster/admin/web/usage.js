@@ -1,52 +1,96 @@
-// The traffic counters of a tenant and of a device.
+// The bills: all tenants in one month, and the months of one tenant.
 
-import { get } from "./api.js";
-import { facts, make, number } from "./dom.js";
+import * as address from "./address.js";
+import { download, get } from "./api.js";
+import { outcome, tell } from "./dialogs.js";
+import { chip, counted, described, facts, make, number, options, select, size, update } from "./dom.js";
+import * as session from "./session.js";
+import { List, tableOf, tableRow } from "./tables.js";
 
-const UNITS = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
 const GUIDE = "https://github.com/wgmap/wgmap/blob/main/docs/customers/usage.md";
+const BILL_COLUMNS = [
+  ["To bill", (row) => make("b", { title: counted(row.to_bill, "byte") }, size(row.to_bill)), "short"],
+  ["Hosts", (row) => number(row.hosts), "short"],
+  ["Devices", (row) => number(row.devices), "short"],
+];
 
-// Return a tenant's totals, or the error. They need a quorum, and the rest of their page does not.
-export function fetchUsage(tenant) {
-  return get(`/v1/usage?${new URLSearchParams({ tenant })}`).then(([totals]) => totals, (error) => error);
+export class Usage extends List {
+  constructor() {
+    const columns = [["Tenant", (row) => described(row.tenant, row.description), "name"], ...BILL_COLUMNS, ["State", (row) => (row.deleted ? chip("deleted") : null), "bare"]];
+    const month = select({ id: "month", "aria-label": "Month (UTC)" }, [["", "since the start"]]);
+    super({ title: "Usage", noun: "tenant", hint: "Search by name or description", columns, filters: { month } });
+    this.month = month;
+  }
+
+  show() {
+    this.offerMonths([address.get("month")].filter(Boolean));
+    get(`/v1/usage/months?tenant=${session.DEFAULT_TENANT}`).then((rows) => this.offerMonths(rows.map((row) => row.month)), () => {});
+    return super.show();
+  }
+
+  offerMonths(months) {
+    const chosen = address.get("month");
+    update(this.month, options([["", "since the start"], ...[...new Set([...months, chosen])].filter(Boolean).map((month) => [month, `${month} (UTC)`])]));
+    this.month.value = chosen;
+  }
+
+  action() {
+    const onclick = () => download(`/v1/usage/csv?${session.query(this.wanted())}`, `usage-${this.month.value || "totals"}.csv`).catch((error) => tell("Usage", outcome("bad", error.message)));
+    return make("button", { type: "button", id: "save-csv", onclick }, "Save as CSV");
+  }
+
+  key(row) {
+    return `${row.instance_id},${row.tenant},${row.deleted}`;
+  }
+
+  path(limit) {
+    return `/v1/usage?${session.query({ limit, ...this.wanted() })}`;
+  }
+
+  countText({ total, next, rows }) {
+    const count = total === null ? `${next ? "the first " : ""}${counted(this.body.children.length, this.noun)}` : counted(total, this.noun);
+    return isLate(rows[0]) ? `${count}, counted since ${rows[0].since}` : count;
+  }
 }
 
-// The counters "other" are left out. They count a gateway's traffic again on its way to a host, and any
-// unauthenticated client can raise them.
-export function usageFacts(totals) {
-  const content = totals instanceof Error ? totals.message : facts(usageRows(totals));
+// Return whether a month lacks its beginning, because the cluster did not keep months yet.
+function isLate(row) {
+  return Boolean(row?.since) && !row.since.includes("-01T00:00:00");
+}
+
+// Return a tenant's totals and months, or the error. They need a quorum, and the rest of their page does not.
+export function fetchUsage(tenant) {
+  const query = new URLSearchParams({ tenant });
+  return Promise.all([get(`/v1/usage?${query}`), get(`/v1/usage/months?${query}`)]).then(([[totals], months]) => ({ totals, months }), (error) => error);
+}
+
+export function usageFacts(usage) {
   const note = make(
     "p",
     { class: "soft" },
-    "Bytes into and out of the operator's machines since the tenant was added, so a month's bill is the difference between two readings. ",
-    "The Internet exit is not added, because a device's Internet traffic is already counted at the gateway. ",
-    "That of hosts with the agent counts only as exit. ",
+    "What the operator's machines have exchanged with the tenant's devices and hosts. A month has the most hosts and devices at one time. ",
     make("a", { href: GUIDE, target: "_blank", rel: "noreferrer" }, "How usage is counted"),
   );
+  const content = usage instanceof Error ? [usage.message] : [facts(totalRows(usage.totals)), monthTable(usage.months)];
   return [make("h2", {}, "Usage"), make("div", { class: "card stack", id: "usage" }, content, note)];
 }
 
-function usageRows(totals) {
-  const billable = inAndOut(totals.gateway_in + totals.relay_in, totals.gateway_out + totals.relay_out);
+// The counters "other" are left out, because any unauthenticated client can raise them.
+function totalRows(totals) {
   return [
-    ["to bill (gateway + relay)", make("b", { id: "billable" }, billable)],
+    ["to bill, since the start", make("b", { id: "billable" }, size(totals.to_bill))],
     ["gateway, for devices", inAndOut(totals.gateway_in, totals.gateway_out)],
+    ["gateway, for hosts", inAndOut(totals.host_in, totals.host_out)],
     ["relay, between hosts", inAndOut(totals.relay_in, totals.relay_out)],
-    ["Internet exit", inAndOut(totals.exit_in, totals.exit_out)],
+    ["Internet exit, not added", inAndOut(totals.exit_in, totals.exit_out)],
   ];
 }
 
-// Return a device's traffic counters as text, or null if its gateway has reported none.
-export async function fetchDeviceUsage({ name, tenant }) {
-  const [row] = await get(`/v1/usage/devices?${new URLSearchParams({ tenant, name })}`).catch(() => []);
-  return row?.reported_by ? `${inAndOut(row.reported_in, row.reported_out)}, as reported by its gateway` : null;
+function monthTable(months) {
+  const columns = [["Month (UTC)", (row) => (isLate(row) ? `${row.month}, since ${row.since}` : row.month), "name"], ...BILL_COLUMNS];
+  return months.length ? tableOf(columns, make("tbody", { id: "months" }, months.map((row) => tableRow(columns, row, row.month)))) : null;
 }
 
 function inAndOut(bytesIn, bytesOut) {
   return `${size(bytesIn)} in, ${size(bytesOut)} out`;
-}
-
-function size(bytes) {
-  const power = bytes ? Math.floor(Math.log2(bytes) / 10) : 0;
-  return `${number(bytes / 1024 ** power)} ${UNITS[power]}`;
 }

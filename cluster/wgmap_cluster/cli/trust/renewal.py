@@ -15,17 +15,24 @@ disconnect that peer anyway. They add only certificates that the ledger's own ke
 can be interrupted and repeated at any point. Start reading at ``Renewal.run``.
 """
 
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from types import MappingProxyType
 from typing import NamedTuple
 
 from wgmap.errors import ConflictError, UnavailableError, WgmapError
 from wgmap.protocol.trust import Certificate, CertificateKind
 from wgmap_cluster.cli.peers import fetch_peer, fetch_peers
-from wgmap_cluster.cli.trust.signing import SigningRegistrar, decode, unix_time
+from wgmap_cluster.cli.trust.registrar import Fields
+from wgmap_cluster.cli.trust.signing import SigningRegistrar, decode, encode, unix_time
 from wgmap_cluster.signing.ledger import LedgerEntry
-from wgmap_cluster.signing.signer import Change
+from wgmap_cluster.signing.signer import Change, Signed
+from wgmap_cluster.state.commands import MAX_RENEWED
 
 FORGOTTEN_SHARE = 10  # Removing more than 1 in this many peers from the ledger needs --yes.
+BATCH_BYTES = 24 * 1024  # of certificates, so that a batch fits one command of the servers' log
+_KEPT_FIELDS = "name", "revision", "prefixes", "group", "device_key", "tags"  # of a peer's view
 
 
 @dataclass
@@ -48,6 +55,14 @@ class _Listed(NamedTuple):
     name: str
     certificate: Certificate | None
     invited_until: float = 0
+    view: Fields = MappingProxyType({})  # the _KEPT_FIELDS of a peer
+
+
+class _Issued(NamedTuple):
+    """A new certificate that the servers do not have yet."""
+
+    peer: _Listed
+    signed: Signed
 
 
 class Renewal:
@@ -84,14 +99,10 @@ class Renewal:
                 )
             self._signer.raise_floor(gone)
         self._outcome.forgotten = [entry.name for entry in gone]
-        for done, (number, name) in enumerate(present.items()):
-            self._client.progress.say(f"renewed {done} of {len(present)} peers")
-            try:
-                self._renew(number, name)
-            except UnavailableError:
-                raise
-            except WgmapError as error:
-                self._outcome.failed[name] = str(error)
+        pending = list(present.items())
+        for start in range(0, len(pending), MAX_RENEWED):
+            self._client.progress.say(f"renewed {start} of {len(pending)} peers")
+            self._renew(pending[start : start + MAX_RENEWED])
         return self._outcome
 
     def _list_invitations(self) -> list[_Listed]:
@@ -106,26 +117,34 @@ class Renewal:
     def _list_peers(self) -> list[_Listed]:
         views = fetch_peers(self._client, {"tenant": self._registrar.tenant})
         live = (view for view in views if not view["revoked"])
-        peers = (_Listed(view["name"], self._registrar.certificate_in(view)) for view in live)
+        peers = (
+            _Listed(
+                view["name"],
+                self._registrar.certificate_in(view),
+                view={key: value for key, value in view.items() if key in _KEPT_FIELDS},
+            )
+            for view in live
+        )
         return sorted(peers, key=_order)
 
     def _take_back(self, listed: list[_Listed]) -> None:
         floors = (each.certificate.floor for each in listed if each.certificate)
         self._ledger.raise_floor(max(floors, default=0))
-        for _, certificate, invited_until in listed:
+        for _, certificate, invited_until, _ in listed:
             if certificate and self._signer.recover(certificate, invited_until):
                 self._outcome.taken_back.append(certificate.name)
 
-    def _match(self, peers: list[_Listed]) -> dict[int, str]:
-        """Map the signer's number for each peer that has joined to its name on the servers."""
+    def _match(self, peers: list[_Listed]) -> dict[int, _Listed]:
+        """Map the signer's number for each peer that has joined to the peer on the servers."""
         present = {}
-        for name, certificate, _ in peers:
+        for peer in peers:
+            name, certificate = peer.name, peer.certificate
             number = self._number_of(certificate) if certificate else 0
             entry = self._ledger.entry(number) if number else self._ledger.find(name)
             if entry is None:
                 self._outcome.unknown.append(name)
             elif self._registrar.has_joined(entry, certificate):
-                present[entry.number] = name
+                present[entry.number] = peer
         return present
 
     def _number_of(self, certificate: Certificate) -> int:
@@ -152,26 +171,91 @@ class Renewal:
                 gone.append(entry)
         return gone
 
-    def _renew(self, number: int, name: str) -> None:
-        view = fetch_peer(self._client, name, self._registrar.tenant)
-        shown = self._registrar.certificate_in(view)
+    def _renew(self, batch: list[tuple[int, _Listed]]) -> None:
+        """Renew some peers, given with their numbers in the ledger, in few requests."""
+        proofs = self._fetch_proofs(batch)
         with self._registrar.locked():
+            issued = []
+            with self._ledger.transaction():  # It ends before any certificate leaves this machine.
+                for number, peer in batch:
+                    with self._noting_failure(peer):
+                        if signed := self._issue(number, peer, proofs.get(number, {})):
+                            issued.append(_Issued(peer, signed))
+            accepted = self._deliver_together(issued)
+            for each in issued:
+                with self._noting_failure(each.peer):
+                    if each.peer.name not in accepted:
+                        self._registrar.deliver(each.signed, each.peer.name)
+                    self._note_success(each)
+
+    def _fetch_proofs(self, batch: list[tuple[int, _Listed]]) -> dict[int, Fields]:
+        """Fetch the hosts whose certificates still have the keys of their invitations."""
+        views: dict[int, Fields] = {}
+        for number, peer in batch:
             entry = self._ledger.entry(number)
-            if entry is None:
-                return  # Another signer has just removed the peer.
-            if not self._registrar.has_joined(entry, shown):
-                raise ConflictError(
-                    f"the servers no longer show the certificate of {entry.name}; unless its host"
-                    " was just invited again, a map server may be compromised"
-                )
-            proof = decode(view["proof"])
-            signed = self._signer.renew(entry.name, unix_time(), proof, decode(view["data_key"]))
-            self._registrar.deliver(signed, name)
+            if entry is not None and self._signer.is_unproven(entry):
+                with self._noting_failure(peer):
+                    views[number] = fetch_peer(self._client, peer.name, self._registrar.tenant)
+        return views
+
+    def _issue(self, number: int, peer: _Listed, detail: Fields) -> Signed | None:
+        entry = self._ledger.entry(number)
+        if entry is None or peer.name in self._outcome.failed:
+            return None  # Another signer has just removed the peer, or the servers have.
+        shown = self._registrar.certificate_in(detail) if detail else peer.certificate
+        if not self._registrar.has_joined(entry, shown):
+            raise ConflictError(
+                f"the servers no longer show the certificate of {entry.name}; unless its host"
+                " was just invited again, a map server may be compromised"
+            )
+        proof, data_key = decode(detail.get("proof")), decode(detail.get("data_key"))
+        return self._signer.renew(entry.name, unix_time(), proof, data_key)
+
+    def _deliver_together(self, issued: list[_Issued]) -> set[str]:
+        """Send the certificates that change no value in one request; return who took one.
+
+        The others are sent one by one afterwards, which repairs their values or shows their errors.
+        """
+        plain = []
+        size = 0
+        for each in issued:
+            size += len(each.signed.data)
+            is_plain = self._registrar.certifies_as_shown(each.signed.entry, each.peer.view)
+            if is_plain and size <= BATCH_BYTES:
+                plain.append(each)
+        peers = [
+            {"name": peer.name, "revision": peer.view["revision"], "certificate": encode(new.data)}
+            for peer, new in plain
+        ]
+        with suppress(WgmapError):
+            if peers:
+                body = {"tenant": self._registrar.tenant, "peers": peers}
+                skipped = set(self._client.change("POST", "/v1/certificates", body)["skipped"])
+                accepted = [each for each in plain if each.peer.name not in skipped]
+                with self._ledger.transaction():
+                    for each in accepted:
+                        self._signer.delivered(each.signed)
+                return {each.peer.name for each in accepted}
+        return set()
+
+    def _note_success(self, issued: _Issued) -> None:
+        entry = issued.signed.entry
         self._outcome.renewed += 1
-        if self._signer.is_unproven(signed.entry):
+        if self._signer.is_unproven(entry):
             self._outcome.unproven.append(entry.name)
-        if self._signer.fence_after(Change(tags=tuple(view["tags"]))) != entry.certificate.fence:
+        fence = self._signer.fence_after(Change(tags=tuple(issued.peer.view["tags"])))
+        if fence != entry.certificate.fence:
             self._outcome.other_fence.append(entry.name)
+
+    @contextmanager
+    def _noting_failure(self, peer: _Listed) -> Iterator[None]:
+        """Record an error that concerns one peer, and go on with the next."""
+        try:
+            yield
+        except UnavailableError:
+            raise
+        except WgmapError as error:
+            self._outcome.failed[peer.name] = str(error)
 
 
 def _order(listed: _Listed) -> tuple[bool, int]:

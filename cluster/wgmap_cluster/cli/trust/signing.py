@@ -21,6 +21,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from msgspec.structs import replace
+
 from wgmap.addresses import HostPort, parse_network, prefix_to_bytes
 from wgmap.cli.api_client import Client, path_segment
 from wgmap.errors import (
@@ -160,6 +162,8 @@ class SigningRegistrar(Registrar):
         """Add a device, with addresses that the signer chooses from its own records."""
         view = self._add(CertificateKind.DEVICE, super().add_device, fields)
         device = self.signer.require(fields["name"], CertificateKind.DEVICE)
+        if not device.file_options:  # A repetition keeps the first, as the servers do.
+            self._keep_file_options(device.name, device_file.FileOptions().merged(fields).view())
         if not all(map(is_host, device.certificate.prefixes)):
             with self.locked():
                 view = _warn(view, self._sign_sites(device))
@@ -173,7 +177,15 @@ class SigningRegistrar(Registrar):
     def set_peer(self, name: str, fields: Fields, revision: Condition = None) -> Any:
         """Change a peer of any kind."""
         kind = CertificateKind.DEVICE if "device_key" in fields else None
-        return self._set(name, kind, partial(super().set_peer, name, revision=revision), fields)
+        result = self._set(name, kind, partial(super().set_peer, name, revision=revision), fields)
+        if "file_options" in fields:
+            self._keep_file_options(fields.get("name", name), fields["file_options"])
+        return result
+
+    def _keep_file_options(self, name: str, options: Fields) -> None:
+        with self.locked():
+            entry = self.signer.require(name, CertificateKind.DEVICE)
+            self.signer.ledger.put(replace(entry, file_options=dict(options)))
 
     def set_group(self, name: str, fields: Fields, revision: Condition = None) -> Any:
         """Change a group, and reissue the certificates of its members."""
@@ -230,6 +242,15 @@ class SigningRegistrar(Registrar):
         fields = self._values(signed.entry, kind) | _key_field(signed.entry.certificate)
         send(name, fields | {"certificate": encode(signed.data)})
         self.signer.delivered(signed)
+
+    def certifies_as_shown(self, entry: LedgerEntry, view: Fields) -> bool:
+        """Return whether the servers have all of a peer's certified values already."""
+        kind = entry.certificate.kind
+        fields = self._values(entry, kind) | _key_field(entry.certificate)
+        shown = {**view, "prefixes": sorted(view["prefixes"]), "group": view["group"] or ""}
+        wanted = fields | {"prefixes": sorted(fields["prefixes"])}
+        is_equal = all(shown.get(field) == value for field, value in wanted.items())
+        return is_equal and kind is not CertificateKind.GROUP
 
     def _look_up(self, name: str) -> Fields | None:
         """Fetch a peer before signing, and recover its certificate if the signer has lost it."""
@@ -403,7 +424,7 @@ class SigningRegistrar(Registrar):
             endpoint = HostPort.parse(view["file"]["endpoint"])
         except ValueError as error:
             raise WgmapError("no file is printed: the server's endpoint is invalid") from error
-        if typed_endpoint:
+        if typed_endpoint := typed_endpoint or device.file_options.get("endpoint"):
             typed = HostPort.parse(typed_endpoint)
             endpoint = HostPort(typed.host, typed.port or endpoint.port)
         gateway = device_file.Gateway(group.holder, pools(group), endpoint)
@@ -416,7 +437,8 @@ class SigningRegistrar(Registrar):
         )
         differing = [key for key, value in values.items() if view["file"].get(key) != value]
         warnings = [f"the file has the ledger's {key}; the servers differ" for key in differing]
-        return _warn({**view, "file": values}, warnings)
+        options = device.file_options or device_file.FileOptions().view()
+        return _warn({**view, "file": values, "file_options": options}, warnings)
 
 
 def unix_time() -> float:

@@ -25,9 +25,10 @@ from wgmap.identifiers import TenantId
 from wgmap.limits.token_bucket import Rate
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin.api import policies
+from wgmap_cluster.admin.api.bills import parse_month
 from wgmap_cluster.admin.http import auth, ui_files
 from wgmap_cluster.admin.http.server import make_app
-from wgmap_cluster.state.commands import DeletePeer, DeleteTenant, Join, Note, Revoke
+from wgmap_cluster.state.commands import CloseMonth, DeletePeer, DeleteTenant, Join, Note, Revoke
 from wgmap_cluster.state.rows import Audit, Role, Row, table_of
 
 ANYBODY = (None, "gateway", "read", "operate", "admin")  # None: no token
@@ -45,6 +46,7 @@ ALLOWED: dict[tuple[str, str], tuple[tuple[str | None, ...], int, int]] = {
     ("GET", "/v1/audit/search"): (READERS, 200, 200),
     ("GET", "/v1/audit"): (READERS, 200, 200),
     ("GET", "/v1/backup"): (ADMINS, 200, 403),
+    ("POST", "/v1/certificates"): (OPERATORS, 400, 400),
     ("POST", "/v1/confirm-upgrade"): (ADMINS, 200, 403),
     ("GET", "/v1/contacts"): (READERS, 200, 403),
     ("GET", "/v1/counters"): (READERS, 200, 403),
@@ -66,11 +68,13 @@ ALLOWED: dict[tuple[str, str], tuple[tuple[str | None, ...], int, int]] = {
     ("PATCH", "/v1/groups/{name}"): (OPERATORS, 400, 400),
     ("GET", "/v1/history"): (READERS, 200, 403),
     ("POST", "/v1/imports"): (OPERATORS, 400, 400),
+    ("POST", "/v1/imports/rows"): (OPERATORS, 400, 400),
     ("GET", "/v1/tenants"): (READERS, 200, 200),
     ("POST", "/v1/tenants"): (ADMINS, 400, 403),
     ("GET", "/v1/tenants/{tenant}"): (READERS, 200, 200),
     ("PATCH", "/v1/tenants/{tenant}"): (ADMINS, 400, 403),
     ("DELETE", "/v1/tenants/{tenant}"): (ADMINS, 409, 403),  # it has a peer
+    ("POST", "/v1/tenants/{tenant}/erase"): (ADMINS, 409, 403),  # it exists
     ("DELETE", "/v1/tenants/{tenant}/handoff"): (ADMINS, 200, 403),
     ("POST", "/v1/tenants/{tenant}/resume"): (OPERATORS, 200, 403),
     ("POST", "/v1/tenants/{tenant}/suspend"): (OPERATORS, 200, 403),
@@ -88,6 +92,7 @@ ALLOWED: dict[tuple[str, str], tuple[tuple[str | None, ...], int, int]] = {
     ("PATCH", "/v1/peers/{name}"): (OPERATORS, 400, 400),
     ("DELETE", "/v1/peers/{name}"): (OPERATORS, 200, 200),
     ("POST", "/v1/peers/{name}/diff"): (OPERATORS, 400, 400),
+    ("GET", "/v1/peers/{name}/inspection"): (READERS, 200, 200),
     ("POST", "/v1/peers/{name}/resume"): (OPERATORS, 200, 200),
     ("POST", "/v1/peers/{name}/revoke"): (OPERATORS, 200, 200),
     ("POST", "/v1/peers/{name}/suspend"): (OPERATORS, 200, 200),
@@ -109,7 +114,9 @@ ALLOWED: dict[tuple[str, str], tuple[tuple[str | None, ...], int, int]] = {
     ("POST", "/v1/resume-tokens"): (ADMINS, 400, 403),
     ("DELETE", "/v1/tokens/{name}"): (ADMINS, 404, 403),
     ("GET", "/v1/usage"): (READERS, 200, 200),
+    ("GET", "/v1/usage/csv"): (READERS, 200, 200),
     ("GET", "/v1/usage/devices"): (READERS, 200, 200),
+    ("GET", "/v1/usage/months"): (READERS, 200, 200),
     ("GET", "/v1/whoami"): (READERS, 200, 200),
 }
 OWN = TenantId(7)  # the tenant of a1, and of the tenants' tokens
@@ -318,14 +325,18 @@ FILTERS = (*IN_OTHER, *(f"?search={search}" for search in SEARCHES))
 PROBES: dict[tuple[str, str], list[tuple[str, object]]] = {
     **{
         ("GET", f"/v1/{name}"): [(f"~{query}", None) for query in IN_OTHER]
-        for name in ("events", "fleet", "groups", "invitations")
+        for name in ("events", "fleet", "groups", "invitations", "usage/devices", "usage/months")
     },
     **{("GET", f"/v1/{name}"): [("~", None)] for name in ("openapi.json", "revocations", "whoami")},
     ("DELETE", "/v1/invitations"): [("~?person=ada", None)],
     ("GET", "/v1/tenants"): [("~", None), ("~?search=other", None)],
     ("GET", "/v1/audit/search"): [(f"~{query}", None) for query in (*IN_OTHER, "?search=e")],
-    ("GET", "/v1/usage"): [(f"~{query}", None) for query in IN_OTHER],
-    ("GET", "/v1/usage/devices"): [(f"~{query}", None) for query in IN_OTHER],
+    **{
+        ("GET", f"/v1/usage{part}"): [
+            (f"~{query}", None) for query in (*IN_OTHER, "?month=2026-12&tenant=other")
+        ]
+        for part in ("", "/csv")
+    },
     ("GET", "/v1/audit"): [(f"~{query}", None) for query in (*IN_OTHER, "?since_time=0")],
     ("GET", "/v1/tenants/{tenant}"): [(f"/v1/tenants/{each}", None) for each in OTHER_TENANTS],
     ("GET", "/v1/mappings"): [(f"~{query}", None) for query in (*FILTERS, "?limit=0")],
@@ -368,6 +379,7 @@ PROBES: dict[tuple[str, str], list[tuple[str, object]]] = {
         ]
         for method, action in (
             ("GET", ""),
+            ("GET", "/inspection"),
             ("PATCH", ""),
             ("DELETE", ""),
             ("POST", "/suspend"),
@@ -394,6 +406,22 @@ PROBES: dict[tuple[str, str], list[tuple[str, object]]] = {
     ("POST", "/v1/imports"): [
         ("~", {"peers": [NEW_PEER | {"tenant": each}]}) for each in OTHER_TENANTS
     ],
+    ("POST", "/v1/imports/rows"): [
+        ("~", {"rows": [row], "dry_run": is_dry})
+        for is_dry in (True, False)
+        for each in OTHER_TENANTS
+        for row in (
+            {"tenant": {"name": each}},
+            {"peer": NEW_PEER | {"tenant": each}},
+            {"group": NEW_GROUP | {"tenant": each}},
+            {"device": NEW_DEVICE | {"name": "phone", "any_key": True, "tenant": each}},
+            {"host": {"name": "secret", "tenant": each}},
+        )
+    ],
+    ("POST", "/v1/certificates"): [
+        ("~", {"peers": [{"name": "secret", "revision": 0, "certificate": NEW_KEY}], **tenant})
+        for tenant in ({}, *({"tenant": each} for each in OTHER_TENANTS))
+    ],
     ("POST", "/v1/invitations"): [
         ("~", {"name": "secret", "replace": True}),
         ("~", {"group": "gate"}),
@@ -416,6 +444,7 @@ async def populate_other_tenant(opened: Opened) -> str:
     """Give the other tenant one of everything, and return the ID of its invitation."""
     cluster = opened.cluster
     admin = opened.tokens["admin"]
+    await cluster.apply(CloseMonth(parse_month("2026-12"), 0))
     await cluster.set_tenant(OTHER, name="other")
     for name, number in (("secret", 2), ("a1", 3), ("gone", 4)):
         own = f"10.66.{number}.1/32"
@@ -545,6 +574,8 @@ REPEATED: list[tuple[str, str, str, object, int, int]] = [
     ("DELETE", "/v1/invitations/{invitation}", "ms4", None, 200, 200),
     ("DELETE", "/v1/tokens/{name}", "crm", None, 200, 404),
     ("DELETE", "/v1/tenants/{tenant}", "acme", None, 200, 404),
+    ("POST", "/v1/tenants/{tenant}/erase", "acme", None, 200, 404),
+    ("POST", "/v1/imports/rows", "", {"rows": [{"tenant": {"name": "10001"}}]}, 200, 200),
 ]
 REPEATED_ELSEWHERE = {
     ("DELETE", "/v1/invitations"),
@@ -552,6 +583,7 @@ REPEATED_ELSEWHERE = {
     ("POST", "/v1/server-invitations"),  # test_servers.py
     ("DELETE", "/v1/servers/{name}"),  # test_servers.py
     ("POST", "/v1/confirm-upgrade"),  # cli/test_confirm_upgrade.py
+    ("POST", "/v1/certificates"),  # cli/test_signing.py
     ("POST", "/v1/placements"),  # cli/test_gateways.py
     ("POST", "/v1/resume-tokens"),  # cli/test_restored_rights.py
     ("DELETE", "/v1/tenants/{tenant}/handoff"),  # cli/test_gateways.py

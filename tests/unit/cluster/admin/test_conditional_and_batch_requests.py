@@ -174,7 +174,7 @@ BAD: dict[str, tuple[str, str, object, int]] = {
     "501 peers": ("POST", "/v1/imports", {"peers": [{}] * 501}, 400),
     "tenant": ("PATCH", "/v1/tenants/X", {}, 400),
     "no tenant": ("PATCH", "/v1/tenants/x", {}, 404),
-    "number of a tenant": ("PATCH", "/v1/tenants/0", {}, 400),
+    "number of a tenant": ("PATCH", "/v1/tenants/0", {}, 404),
     "overlay": ("PATCH", "/v1/tenants/default", {"overlay": ["ff00::/8"]}, 400),
     "since": ("GET", "/v1/audit?since=-1", None, 400),
     "limit": ("GET", "/v1/audit?limit=10001", None, 400),

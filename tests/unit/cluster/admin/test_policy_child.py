@@ -14,15 +14,70 @@ from support.builders.state_machine import enrol, set_tenant
 from support.builders.tls_api import issue, opening
 from wgmap.errors import ConfigError
 from wgmap.identifiers import TenantId
-from wgmap_cluster.admin import policy_child, policy_jobs
-from wgmap_cluster.admin.policy_child import TENANT_ALLOWANCE, PolicyChildren, run_child
+from wgmap_cluster.admin import policy_jobs
+from wgmap_cluster.admin.policy_child import TENANT_ALLOWANCE, ForkServer, PolicyChildren
 from wgmap_cluster.admin.policy_diff import Losses
-from wgmap_cluster.admin.policy_jobs import Allowance, JobResult, Parse
+from wgmap_cluster.admin.policy_jobs import Allowance, Explain, JobResult, Parse
 from wgmap_cluster.policy.file import TENANT_LIMITS
 from wgmap_cluster.state.rows import Role
 
 # The TOML parser needs seconds, and hundreds of megabytes, for these dotted keys.
 COSTLY = Parse("".join(f"k{line}{'.a' * 990}=1\n" for line in range(64)), TENANT_LIMITS)
+
+
+@pytest.fixture
+def policy_jobs_in_process() -> None:
+    """Override the fixture of the same name: these tests have real processes."""
+
+
+async def run_child(job: Parse, allowance: Allowance) -> JobResult:
+    server = ForkServer()
+    try:
+        return await server.run(job, allowance)
+    finally:
+        server.stop()
+
+
+async def test_one_process_serves_several_jobs_and_is_replaced_after_a_job_at_its_limit() -> None:
+    server = ForkServer()
+    empty = Parse("", TENANT_LIMITS)
+    processes = []
+    for is_costly in (False, False, True, False):
+        if is_costly:
+            with pytest.raises(ConfigError, match="takes more than"):
+                await server.run(COSTLY, Allowance(0.01, 1 << 30))
+        else:
+            assert (await server.run(empty, TENANT_ALLOWANCE)).result
+            processes.append(server._running.process)
+    server.stop()
+    assert processes[0] is processes[1] is not processes[2]
+    assert None not in [process.returncode for process in processes]
+
+
+async def test_a_cancelled_job_ends_its_process_and_the_next_job_gets_its_own_answer() -> None:
+    server = ForkServer()
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(server.run(COSTLY, Allowance(600.0, 4 << 30)), 0.01)
+    answer = await server.run(Parse("[", TENANT_LIMITS), TENANT_ALLOWANCE)
+    server.stop()
+    assert "not valid TOML" in answer.error
+
+
+async def test_an_operators_change_passes_the_questions_that_wait(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    started = []
+
+    async def run(_server: ForkServer, job: object, _allowance: Allowance) -> JobResult:
+        started.append(type(job))
+        await asyncio.sleep(0)
+        return JobResult(msgspec.msgpack.encode(b""))
+
+    monkeypatch.setattr(ForkServer, "run", run)
+    children = PolicyChildren(Mock())
+    jobs = [*(Explain(b"", None, None, None) for _ in range(5)), Parse("", TENANT_LIMITS)]
+    await asyncio.gather(*(children.run(None, job, bytes) for job in jobs))
+    assert started.index(Parse) == 1
 
 
 async def test_the_line_of_an_error_in_a_long_policy_is_found_within_the_resource_limits() -> None:
@@ -40,7 +95,7 @@ async def test_a_child_process_is_ended_at_its_cpu_or_memory_limit(allowance: Al
 
 @pytest.mark.parametrize("sent", [5, None], ids=["within the job", "after the job"])
 def test_a_child_process_whose_parent_is_killed_exits_silently(sent: int | None) -> None:
-    job = msgspec.msgpack.encode((Parse("", TENANT_LIMITS), TENANT_ALLOWANCE))
+    job = policy_jobs.frame((Parse("", TENANT_LIMITS), TENANT_ALLOWANCE))
     argv = sys.executable, "-m", policy_jobs.__name__
     with Popen(argv, stdin=PIPE, stdout=PIPE, stderr=PIPE) as child:
         assert child.stdout is not None
@@ -55,14 +110,14 @@ async def test_tenant_jobs_are_fair_queued_and_charged_if_killed_and_operators_s
     started = []
     release = asyncio.Event()
 
-    async def run(job: Parse, allowance: Allowance) -> JobResult:
+    async def run(_server: ForkServer, job: Parse, allowance: Allowance) -> JobResult:
         if allowance != TENANT_ALLOWANCE:
             return policy_jobs.answer(job)
         started.append(int(job.text))
         await release.wait()
         raise ConfigError("ended")
 
-    monkeypatch.setattr(policy_child, "run_child", run)
+    monkeypatch.setattr(ForkServer, "run", run)
     meter = Mock(debt_s=lambda _: 0.0)
     children = PolicyChildren(meter)
     jobs = (

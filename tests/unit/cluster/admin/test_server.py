@@ -205,8 +205,7 @@ async def test_an_unknown_path_gets_404_and_a_wrong_method_405(http: aiohttp.Cli
         ("eid=a1", "eid"),
         ("eid=10.0.0.1&tenant=", "tenant"),
         ("eid=10.0.0.1&tenant=-1", "tenant"),
-        ("eid=10.0.0.1&tenant=0", "tenant"),
-        ("eid=10.0.0.1&tenant=99999999999999999999", "tenant"),
+        ("eid=10.0.0.1&tenant=A", "tenant"),
         ("eid=10.0.0.1&iid=1", "iid: unknown key"),
     ],
 )

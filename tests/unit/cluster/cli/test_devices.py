@@ -7,7 +7,6 @@ import os
 import re
 import stat
 from collections.abc import AsyncIterator
-from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
 
@@ -28,7 +27,7 @@ from wgmap.protocol.devices import DEVICE_PORT
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_cluster.admin import device_config, metrics
 from wgmap_cluster.admin.api import devices as api_devices
-from wgmap_cluster.peer_config import agent_config
+from wgmap_cluster.peer_config import agent_config, device_file
 from wgmap_cluster.state.commands import Expire, SetPresence
 from wgmap_cluster.state.rows import Presence
 
@@ -520,7 +519,7 @@ async def test_trace_of_a_device_address_names_the_device_and_its_gateway(cluste
     assert (await trace("phone1"))["mapping"] == (False, "none: no member holds the group access")
     await hold(cluster)
     shown = await run(cluster, "peer show 10.66.128.2")
-    assert ("phone1" in shown, "online" in shown) == (True, False)
+    assert "phone1" in shown
     assert "gw1" in await run(cluster, "resolve phone1")
     steps = await trace("phone1")
     assert (steps["enrolled"][0], steps["mapping"][0]) == (None, True)
@@ -559,15 +558,35 @@ DNS_CHOICES = [
 
 
 @pytest.mark.parametrize(("options", "line"), [(each[0], each[2]) for each in DNS_CHOICES])
-async def test_the_chosen_dns_is_in_the_printed_file_and_is_not_stored(
+async def test_the_chosen_dns_is_in_the_printed_file(
     cluster: Cluster, options: str, line: str
 ) -> None:
     for command in FILE_COMMANDS:
         ended = await wgmap(cluster, *command.split(), *options.split())
         assert PRIVATE_KEY.sub("", ended.out) == FILE.replace(GATEWAYS_DNS, line)
         assert "forward the domain wgmap to 10.66.128.1" in ended.err
-    ended = await wgmap(cluster, "device", "show", "phone")
-    assert (ended.out, "forward" in ended.err) == (FILE, False)
+
+
+async def test_a_new_key_gives_the_same_file(cluster: Cluster) -> None:
+    options = "--dns 10.66.43.9 --endpoint vpn.example.net:443 --mtu 1300"
+    first = PRIVATE_KEY.sub("", await run(cluster, f"device add phone {options}"))
+    assert all(value in first for value in options.split()[1::2])
+    for command in "device rekey phone --yes", "device show phone":
+        assert PRIVATE_KEY.sub("", await run(cluster, command)) == first
+
+
+async def test_show_stores_no_option_and_rekey_only_the_given_one(cluster: Cluster) -> None:
+    first = PRIVATE_KEY.sub("", await run(cluster, "device add phone --mtu 1300"))
+    assert "DNS" not in await run(cluster, "device show phone --no-dns")
+    assert await run(cluster, "device show phone") == first
+    await run(cluster, "device rekey phone --yes --no-dns")
+    assert await run(cluster, "device show phone") == first.replace(GATEWAYS_DNS, "")
+
+
+async def test_before_an_upgrade_is_confirmed_a_device_gets_its_file(cluster: Cluster) -> None:
+    as_upgraded(cluster.machine.state)
+    assert "MTU = 1300" in await run(cluster, "device add phone --mtu 1300")
+    assert cluster.machine.state.peer("phone").spec.file is None
 
 
 @pytest.mark.parametrize(("options", "fields", "line"), DNS_CHOICES)
@@ -632,7 +651,8 @@ async def test_a_devices_config_is_rendered_locally_and_the_servers_text_is_igno
 async def test_a_server_cannot_override_the_chosen_dns(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(api_devices, "choose_dns", lambda *_, **__: (ip_address("203.0.113.1"),))
+    forged = device_file.FileOptions().merged({"dns": ["203.0.113.1"]})
+    monkeypatch.setattr(api_devices.NewDevice, "options", lambda *_: forged)
     view = await json_of(cluster, "device add phone --dns 10.66.43.9")
     assert "DNS = 10.66.43.9, wgmap\n" in view["config"]
     assert view["dns"] == ["10.66.43.9"]

@@ -87,11 +87,11 @@ async def test_diff_lists_the_connected_peer_pairs_that_would_lose_access(cluste
     assert "wbe" in warning
 
 
-async def test_diff_names_the_devices_that_it_could_not_examine(cluster: Cluster) -> None:
+async def test_diff_names_what_a_device_loses(cluster: Cluster) -> None:
     await cluster.apply(groups.add(groups.group("access", "10.66.128.0/18")))
     gateway = cluster.machine.state.peer("access").number
     await cluster.apply(groups.add(groups.device("phone", 9, "10.66.128.2/32", of=gateway)))
-    assert "these may lose access: phone" in (await with_file(cluster, "diff", DATABASE)).out
+    assert "cuts phone -> db1: loses *" in (await with_file(cluster, "diff", DATABASE)).out
 
 
 async def test_a_rule_whose_same_field_names_an_unused_tag_key_gets_a_warning(

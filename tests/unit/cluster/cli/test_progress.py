@@ -40,7 +40,7 @@ COMMANDS = {
     "peer suspend": ("a1", "waiting for the server"),
     "peer resume": ("a1", "waiting for the server"),
     "peer delete": ("a1", "waiting for the server"),
-    "peer import": ("PEERS", "0 of 1 peers"),
+    "peer import": ("PEERS", "0 of 1 rows checked"),
     "group add": ("lan --prefix 10.66.3.0/24", "waiting for the server"),
     "group set": ("lan --exit", "waiting for the server"),
     "group list": ("", "waiting for the server"),
@@ -68,6 +68,7 @@ COMMANDS = {
     "mapping show": ("10.66.1.1", "waiting for the server"),
     "tenant add": ("acme", "waiting for the server"),
     "tenant delete": ("acme", "waiting for the server"),
+    "tenant erase": ("acme --yes", "waiting for the server"),
     "tenant suspend": ("acme", "waiting for the server"),
     "tenant resume": ("acme", "waiting for the server"),
     "token create": ("crm --role read", "waiting for the server"),
@@ -171,7 +172,7 @@ async def test_the_progress_line_does_not_affect_json_on_stdout(
         await shown.shows("wgmap: 0 of 900 peers (")  # with the seconds
         cluster.log.gate.set()
         code, out = await shown.ends()
-        assert (code, json.loads(out)) == (0, {"enrolled": 900, "unchanged": 0})
+        assert (code, json.loads(out)["enrolled"]) == (0, 900)
         assert shown.left == ""
 
 

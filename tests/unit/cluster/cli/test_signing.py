@@ -307,7 +307,7 @@ async def test_half_failed_renewals_leave_each_host_a_valid_certificate_at_the_s
     change = Client.change
 
     def fail_for_one(client: Client, method: str, path: str, *arguments: Any) -> Any:
-        if "/down" in path:
+        if "/down" in path or path == "/v1/certificates":
             raise error("no")
         return change(client, method, path, *arguments)
 
@@ -315,10 +315,25 @@ async def test_half_failed_renewals_leave_each_host_a_valid_certificate_at_the_s
         patch.setattr(Client, "change", fail_for_one)
         for _ in range(3):
             assert (await operator.attempt("trust renew")).code
-    assert operator.certificate("a").serial > before
-    kept = b64decode((await operator.run("peer show down"))["certificate"])
-    assert trust.verify(signer, kept).certificate.serial >= operator.certificate("a").floor
+    shown = [
+        b64decode((await operator.run(f"peer show {each}"))["certificate"])
+        for each in ("a", "down")
+    ]
+    renewed, kept = (trust.verify(signer, data).certificate for data in shown)
+    assert renewed.serial > before
+    assert kept.serial >= renewed.floor
     assert (await operator.run("trust renew"))["renewed"] == 2
+
+
+async def test_a_renewal_sends_unchanged_peers_together(operator: Operator) -> None:
+    names = "a", "b", "c"
+    for name in names:
+        await operator.join(name)
+    before = max(operator.certificate(name).serial for name in names)
+    assert (await operator.run("trust renew"))["renewed"] == 3
+    assert min(operator.certificate(name).serial for name in names) > before
+    last = (await operator.run("audit"))[-1]
+    assert (last["action"], last["detail"]) == ("renew certificates", "3 peers")
 
 
 async def test_a_certificate_that_a_server_refuses_but_keeps_is_invalid_after_two_renewals(

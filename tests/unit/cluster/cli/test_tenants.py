@@ -99,9 +99,9 @@ async def test_an_instance_id_can_be_chosen_but_cannot_replace_a_tenants_name(
         assert (await wgmap(cluster, "tenant", "add", "acme", "--instance-id", "7")).code == 0
     assert re.search(r"instance ID:? +7\n", (await wgmap(cluster, "tenant", "show", "acme")).out)
     for command, reason in {
-        "tenant show 7": "a number",
-        "tenant set 8 --max-peers 1": "a number",
-        "peer list --tenant 0": "a number",
+        "tenant show 7": "no tenant 7",
+        "tenant set 8 --max-peers 1": "no tenant 8",
+        "peer list --tenant 0": "no tenant 0",
         "tenant add blue --instance-id 7": "tenant acme has the instance ID 7",
         "tenant add acme --instance-id 8": "exists, with the instance ID 7",
     }.items():
@@ -215,7 +215,7 @@ ERRORS = {
     "invite --valid soon": "such as 90s",
     "invite --uses 0": "--uses: must be",
     "invite 'a b'": "{host}",
-    "tenant add 7": "NAME: ",
+    "tenant add A": "NAME: ",
     "tenant add acme --domain A_B": "--domain: must be a DNS name",
     "tenant add acme --max-peers -1": "--max-peers: must be",
     "tenant add acme --pool 10.0.0.0/24": "outside the overlay; add it with --overlay",

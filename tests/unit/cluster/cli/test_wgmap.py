@@ -38,7 +38,7 @@ async def test_peer_add_prints_an_identity_file_that_the_agent_accepts(cluster: 
     ended = await wgmap(cluster, *ADD_KEY)
     assert (ended.code, ended.err) == (0, "")
 
-    config = parse(ended.out.encode(), IdentityFile, "printed")
+    config = parse(ended.out, IdentityFile, "printed")
     assert config.agent.name == "a1"
     assert [str(prefix) for prefix in config.agent.prefixes] == ["10.66.1.1/32", "fd66::1/128"]
     assert [str(prefix) for prefix in config.agent.overlay] == ["10.66.0.0/16", "fd66::/64"]
@@ -67,7 +67,7 @@ async def test_peer_add_with_json_returns_the_peer_and_its_identity_file(cluster
     await cluster.set_tenant(7)
     added = await json_of(cluster, *ADD_KEY, "--tenant", "t7")
     assert (added["name"], added["tenant"], added["control_key"]) == ("a1", "t7", KEY)
-    assert parse(added["config"].encode(), IdentityFile, "printed").agent.instance_id == 7
+    assert parse(added["config"], IdentityFile, "printed").agent.instance_id == 7
     assert "/var/lib/wgmap-agent/identity.toml" in added["config"], "where the package has it"
 
 

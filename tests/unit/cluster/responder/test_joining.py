@@ -66,7 +66,7 @@ def test_a_joining_host_gets_its_identity_after_the_commit() -> None:
     assert ask(made) == [], "it is being committed: nothing is proposed twice"
     joined = answer(committed(made, proposed))
     assert joined.status is Status.JOINED
-    identity = parse(joined.text.encode(), IdentityFile, "answer")
+    identity = parse(joined.text, IdentityFile, "answer")
     assert identity.agent.name == "web1"
     assert [str(prefix) for prefix in identity.agent.prefixes] == ["10.66.0.1/32", "fd66::1/128"]
     assert answer(ask(made)) == joined, "asked again: the same, without the log"

@@ -50,4 +50,4 @@ def test_a_poll_names_the_machines_version_and_a_refusal_has_the_servers_message
         pytest.raises(ConflictError, match="upgrade this machine"),
     ):
         make_api().new_list()
-    assert exchange.call_args.args[-1][VERSION_HEADER] == str(MACHINE_VERSION)
+    assert exchange.call_args.args[-1].headers[VERSION_HEADER] == str(MACHINE_VERSION)
