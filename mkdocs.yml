@@ -45,6 +45,7 @@ nav:
       - deploy/wg-quick.md
   - Customers:
       - customers/tenants.md
+      - customers/import.md
       - customers/usage.md
       - customers/hosts.md
       - customers/devices.md
@@ -62,6 +63,7 @@ nav:
       - operate/recovery.md
       - operate/monitoring.md
       - operate/runbooks.md
+      - operate/support-calls.md
       - operate/troubleshooting.md
       - operate/failure-modes.md
       - operate/security.md
