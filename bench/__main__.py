@@ -39,6 +39,7 @@ NAMES = (
     "growth",
     "fleet_pages",
     "customers",
+    "commands",
     "engines",
     "large_cluster",
 )

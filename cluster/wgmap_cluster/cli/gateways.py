@@ -14,7 +14,14 @@ from wgmap_cluster.cli.command import (
     with_client,
     yes_option,
 )
-from wgmap_cluster.cli.paging import fetch_rows, more_notice, page_options, row_limit, search_option
+from wgmap_cluster.cli.paging import (
+    fetch_rows,
+    more_notice,
+    page_options,
+    print_listing,
+    row_limit,
+    search_option,
+)
 from wgmap_cluster.cli.tables import Row, format_fields, format_table
 
 if TYPE_CHECKING:
@@ -73,10 +80,9 @@ def add_gateway(client: Client, **options: Any) -> Report:
 @search_option("a name")
 @page_options
 @with_client
-def list_gateways(client: Client, **options: Any) -> Report:
+def list_gateways(client: Client, **options: Any) -> None:
     """List the shared gateways."""
-    views, more = fetch_rows(client, "/v1/gateways", options)
-    return Report(views, format_table(map(_row, views), COLUMNS), more=more)
+    print_listing(client, fetch_rows(client, "/v1/gateways", options), COLUMNS, _row)
 
 
 @gateway.command("show")

@@ -21,9 +21,9 @@ from wgmap_cluster.cli.command import (
     with_client,
     yes_option,
 )
-from wgmap_cluster.cli.paging import fetch_rows, page_options, search_option
+from wgmap_cluster.cli.paging import fetch_rows, page_options, print_listing, search_option
 from wgmap_cluster.cli.peers import revision_option
-from wgmap_cluster.cli.tables import Row, format_fields, format_table
+from wgmap_cluster.cli.tables import Row, format_fields
 from wgmap_cluster.cli.tags import confirm_tags, tag_change_options
 from wgmap_cluster.cli.trust.environment import registrar_for
 from wgmap_cluster.cli.trust.registrar import group_path
@@ -175,10 +175,9 @@ def set_group(
 @search_option("a name, tag or description, or an address or a prefix")
 @page_options
 @with_client
-def list_groups(client: Client, **options: Any) -> Report:
+def list_groups(client: Client, **options: Any) -> None:
     """List the groups and their active members."""
-    views, more = fetch_rows(client, "/v1/groups", options)
-    return Report(views, format_table(map(_row, views), LIST_COLUMNS), more=more)
+    print_listing(client, fetch_rows(client, "/v1/groups", options), LIST_COLUMNS, _row)
 
 
 @group.command("show")

@@ -1,6 +1,6 @@
 """``wgmap invite`` and ``wgmap invitation``: create, list and withdraw invitations."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import click
@@ -16,9 +16,9 @@ from wgmap_cluster.cli.command import (
     tenant_option,
     with_client,
 )
-from wgmap_cluster.cli.paging import fetch_rows, page_options, search_option
+from wgmap_cluster.cli.paging import fetch_rows, page_options, print_listing, search_option
 from wgmap_cluster.cli.peers import shared_settings
-from wgmap_cluster.cli.tables import Row, format_duration, format_table
+from wgmap_cluster.cli.tables import Columns, Row, format_duration, format_table
 from wgmap_cluster.cli.trust.environment import registrar_for
 
 COLUMNS = {
@@ -84,13 +84,13 @@ def invitation() -> None:
 @search_option("an ID, name, description, tag, tenant, person or last host")
 @page_options
 @with_client
-def list_invitations(client: Client, **options: Any) -> Report:
+def list_invitations(client: Client, **options: Any) -> None:
     """List the invitations and how many hosts have joined."""
-    views, more = fetch_rows(client, "/v1/invitations", options)
-    if options["limit"] is None and wants_page() and not more:
+    listing = fetch_rows(client, "/v1/invitations", options)
+    if options["limit"] is None and wants_page() and not listing.more:
         # A page is in the order of the random IDs, and only the whole list in that of creation.
-        views, more = fetch_rows(client, "/v1/invitations", options | {"limit": 0})
-    return Report(views, _format_invitations(views), more=more)
+        listing = fetch_rows(client, "/v1/invitations", options | {"limit": 0})
+    print_listing(client, listing, _columns(listing.rows), _row)
 
 
 @invitation.command("withdraw")
@@ -121,14 +121,17 @@ def _reminders(withdrawn: Sequence[Row]) -> list[str]:
     ]
 
 
-def _format_invitations(views: Sequence[Row]) -> str:
-    rows = (
-        {
-            **view,
-            "name": f"server {view['name']}" if view["for_server"] else view["name"],
-            "joined": f"{view['joined']} of {view['uses'] or '-'}",
-        }
-        for view in views
-    )
-    has_people = any(view["person"] for view in views)
-    return format_table(rows, COLUMNS | {"person": "person"} if has_people else COLUMNS)
+def _format_invitations(views: list[Row]) -> str:
+    return format_table(map(_row, views), _columns(views))
+
+
+def _columns(views: Iterable[Row]) -> Columns:
+    return COLUMNS | {"person": "person"} if any(view["person"] for view in views) else COLUMNS
+
+
+def _row(view: Row) -> Row:
+    return {
+        **view,
+        "name": f"server {view['name']}" if view["for_server"] else view["name"],
+        "joined": f"{view['joined']} of {view['uses'] or '-'}",
+    }

@@ -9,7 +9,7 @@ from wgmap.addresses import parse_network
 from wgmap.cli.api_client import Client, path_segment
 from wgmap.errors import ConfigError, ConflictError, ExitCode, NotFoundError
 from wgmap_cluster.cli.command import Report, given, tenant_filter, tenant_option, with_client
-from wgmap_cluster.cli.paging import fetch_rows, page_options, search_option
+from wgmap_cluster.cli.paging import fetch_rows, page_options, print_listing, search_option
 from wgmap_cluster.cli.peers import fetch_peer
 from wgmap_cluster.cli.tables import Row, format_fields, format_table
 
@@ -70,10 +70,10 @@ def mapping() -> None:
 @tenant_filter
 @page_options
 @with_client
-def list_mappings(client: Client, **options: Any) -> Report:
+def list_mappings(client: Client, **options: Any) -> None:
     """List the mappings."""
-    views, more = fetch_rows(client, "/v1/mappings", options, unlimited={"limit": 0})
-    return Report(views, format_table(views, LIST_COLUMNS), more=more)
+    listing = fetch_rows(client, "/v1/mappings", options, unlimited={"limit": 0})
+    print_listing(client, listing, LIST_COLUMNS)
 
 
 @mapping.command("show")

@@ -2,26 +2,30 @@
 
 Only a terminal gets a page, followed by a notice that says how to see more. A pipe and ``--json``
 get every row, and ``--limit`` overrides both: see ``row_limit``. Most commands take
-``page_options`` and ``search_option``, and pass their values to ``fetch_rows``. The lists that the
-API gives only in pages are printed as those arrive, by ``print_pages``.
+``page_options`` and ``search_option``, and pass their values to ``fetch_rows``. ``print_listing``
+prints its result. The lists that the API gives only in pages are printed as those arrive, by
+``print_pages``. Neither keeps more than two pages in memory.
 """
 
 import json
 import shlex
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice
 from typing import Any, NamedTuple
 
 import click
 
-from wgmap.cli.api_client import Client, ListPage, Values
+from wgmap import text
+from wgmap.cli.api_client import MAX_RESPONSE_BYTES, Client, ListPage, Values
 from wgmap.cli.output import echo
 from wgmap.cli.program import print_result, wants_json, wants_page
-from wgmap_cluster.cli.command import Decorator, combine, given
-from wgmap_cluster.cli.tables import Columns, format_long_table, format_table
+from wgmap.errors import UnavailableError
+from wgmap_cluster.cli.command import Decorator, combine, given, print_more, resources
+from wgmap_cluster.cli.tables import Columns, Row, format_long_table, format_table
 
 MAX_PAGE_ROWS = 1000  # the API's largest limit
 TERMINAL_ROWS = 100  # of a list on a terminal, unless --limit is given
+_UNSPOOLED_BYTES = 256 << 10
 
 row_limit_option = click.option(
     "--limit",
@@ -36,10 +40,34 @@ page_options = combine(
 )
 
 
-class Listing(NamedTuple):
-    """The rows of a list, and the ``more`` of its ``Report``."""
+class _Spooled:
+    """All rows of a list, in a temporary file. The server would not wait for a slow reader."""
 
-    rows: list[Any]
+    def __init__(self, chunks: Iterable[bytes]) -> None:
+        from tempfile import SpooledTemporaryFile  # noqa: PLC0415  # slow to import
+
+        file = SpooledTemporaryFile(_UNSPOOLED_BYTES)  # noqa: SIM115  # closed with the command
+        self._file = resources().enter_context(file)
+        for chunk in chunks:
+            self._file.write(chunk)
+            if self._file.tell() > MAX_RESPONSE_BYTES:
+                raise UnavailableError(f"the list has over {MAX_RESPONSE_BYTES} bytes")
+
+    def __iter__(self) -> Iterator[Any]:
+        """Yield the rows of the JSON array, whose lines end between two of them."""
+        self._file.seek(0)
+        while lines := self._file.readlines(_UNSPOOLED_BYTES):
+            rows = b"".join(lines).strip().removeprefix(b"[").rstrip(b",]")
+            try:
+                yield from text.loads(b"[%b]" % rows)
+            except ValueError as error:
+                raise UnavailableError("the server's list is not valid JSON") from error
+
+
+class Listing(NamedTuple):
+    """The rows of a list, which can be read several times, and the notice after them."""
+
+    rows: Iterable[Any]
     more: str = ""  # says how to see more rows; empty if there are none
 
 
@@ -61,7 +89,7 @@ def fetch_rows(
     query = given(options)
     limit = row_limit(query.pop("limit", None))
     if not limit:
-        return Listing(client.get(path, {**query, **(unlimited or {})}))
+        return Listing(_Spooled(client.receive(path, {**query, **(unlimited or {})})))
     page = fetch_first(client, path, query, limit)
     return Listing(page.rows, "" if page.after is None else more_notice(page.after, page.total))
 
@@ -90,6 +118,15 @@ def fetch_first(client: Client, path: str, query: Values, limit: int) -> ListPag
         query = {**query, "after": page.after}
 
 
+def print_listing(
+    client: Client, listing: Listing, columns: Columns, as_row: Callable[[Any], Row] = dict
+) -> None:
+    """Print a list, and how to see more. ``as_row`` converts each of its views for the table."""
+    rows = iter(listing.rows if wants_json() else map(as_row, listing.rows))
+    print_pages(client, iter(lambda: list(islice(rows, MAX_PAGE_ROWS)), []), columns)
+    print_more(listing.more)
+
+
 def print_pages(client: Client, pages: Iterable[list[Any]], columns: Columns) -> None:
     """Print a list as a table or as one JSON array, while its later pages are being fetched.
 
@@ -100,7 +137,7 @@ def print_pages(client: Client, pages: Iterable[list[Any]], columns: Columns) ->
     client.progress.stop()
     if len(first) < 2:
         rows = first[0] if first else []
-        print_result(rows, format_table(rows, columns), indent=2)
+        print_result(rows, "" if wants_json() else format_table(rows, columns), indent=2)
         return
     pages = chain(first, rest)
     for lines in _format_long_array(pages) if wants_json() else format_long_table(pages, columns):

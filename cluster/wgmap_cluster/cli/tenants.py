@@ -22,7 +22,7 @@ from wgmap_cluster.cli.command import (
     with_client,
     yes_option,
 )
-from wgmap_cluster.cli.paging import fetch_rows, page_options, search_option
+from wgmap_cluster.cli.paging import fetch_rows, page_options, print_listing, search_option
 from wgmap_cluster.cli.tables import Row, format_fields, format_table
 
 if TYPE_CHECKING:
@@ -155,10 +155,9 @@ def add_tenant(client: Client, **options: Any) -> Report:
 )
 @page_options
 @with_client
-def list_tenants(client: Client, **options: Any) -> Report:
+def list_tenants(client: Client, **options: Any) -> None:
     """List the tenants."""
-    views, more = fetch_rows(client, "/v1/tenants", options)
-    return Report(views, format_table(map(_row, views), COLUMNS), more=more)
+    print_listing(client, fetch_rows(client, "/v1/tenants", options), COLUMNS, _row)
 
 
 @tenants.command("show")

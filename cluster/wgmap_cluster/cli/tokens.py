@@ -1,5 +1,6 @@
 """``wgmap token``: create, list, revoke and resume the bearer tokens for the API over TCP."""
 
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -15,8 +16,8 @@ from wgmap_cluster.cli.command import (
     with_client,
     yes_option,
 )
-from wgmap_cluster.cli.paging import fetch_rows, page_options, search_option
-from wgmap_cluster.cli.tables import Row, format_table
+from wgmap_cluster.cli.paging import fetch_rows, page_options, print_listing, search_option
+from wgmap_cluster.cli.tables import Columns, Row, format_table
 
 if TYPE_CHECKING:
     from wgmap_cluster.admin.api.tokens import CreatedTokenView, ResumedView, TokenView
@@ -71,10 +72,10 @@ def create_token(client: Client, **options: Any) -> Report:
 @search_option("a token's name, tenant or role")
 @page_options
 @with_client
-def list_tokens(client: Client, **options: Any) -> Report:
+def list_tokens(client: Client, **options: Any) -> None:
     """List the tokens."""
-    views, more = fetch_rows(client, "/v1/tokens", options)
-    return Report(views, _table(views), more=more)
+    listing = fetch_rows(client, "/v1/tokens", options)
+    print_listing(client, listing, _columns(listing.rows), _row)
 
 
 @token.command("revoke")
@@ -106,7 +107,7 @@ def resume_tokens(client: Client, names: tuple[str, ...], yes: bool) -> Report:
     views: list[TokenView] = client.get("/v1/tokens", {"suspended": "true"})
     if listed := [view for view in views if not names or view["name"] in names]:
         client.progress.stop()
-        click.echo(_table(listed), err=True)
+        click.echo(format_table(map(_row, listed), _columns(listed)), err=True)
         confirm(client, "Resume these tokens?", yes=yes)
     # Only a restore suspends a token, so "all" can mean none that was not listed.
     body = {"names": list(names) or None}
@@ -114,9 +115,9 @@ def resume_tokens(client: Client, names: tuple[str, ...], yes: bool) -> Report:
     return Report(result, f"tokens resumed: {len(result['resumed'])}")
 
 
-def _table(views: "list[TokenView]") -> str:
+def _columns(views: Iterable["TokenView"]) -> Columns:
     has_suspended = any(view.get("suspended") for view in views)
-    return format_table(map(_row, views), COLUMNS | ({"state": "state"} if has_suspended else {}))
+    return COLUMNS | ({"state": "state"} if has_suspended else {})
 
 
 def _row(view: "TokenView") -> Row:

@@ -2,6 +2,7 @@
 
 import codecs
 import sys
+from functools import partial
 from typing import Any
 
 import click
@@ -11,9 +12,9 @@ from wgmap.cli.output import format_size
 from wgmap.cli.program import wants_json
 from wgmap.errors import ConfigError
 from wgmap.text import escape_controls
-from wgmap_cluster.cli.command import Report, given, tenant_filter, with_client
-from wgmap_cluster.cli.paging import fetch_rows, page_options, search_option
-from wgmap_cluster.cli.tables import Row, format_table
+from wgmap_cluster.cli.command import Report, given, print_warnings, tenant_filter, with_client
+from wgmap_cluster.cli.paging import fetch_rows, page_options, print_listing, search_option
+from wgmap_cluster.cli.tables import Columns, Row, format_table
 
 TOTAL_FIELDS = (
     *("tenant", "to_bill", "gateway_in", "gateway_out", "host_in", "host_out"),
@@ -56,19 +57,23 @@ def usage(
             raise ConfigError("--devices can be combined only with --tenant")
         rows = client.get("/v1/usage/devices", given({"tenant": tenant}))
         advice = "" if wants_json() else DEVICE_NOTICE
-        return Report(rows, _format(rows, DEVICE_FIELDS), notice=advice)
+        sized = (_with_units(row, DEVICE_FIELDS) for row in rows)
+        return Report(rows, format_table(sized, _columns(DEVICE_FIELDS)), notice=advice)
     if as_csv:
         if wants_json() or (query["limit"], query["after"]) != (None, None):
             raise ConfigError("--csv cannot be combined with --json, --limit or --after")
         _print_csv(client, given({"tenant": tenant, **query}))
         return None
-    rows, more = fetch_rows(client, "/v1/usage", {"tenant": tenant, **query})
-    if query["month"] is None:
-        advice = "" if wants_json() else TOTAL_NOTICE
-        return Report(rows, _format(rows, TOTAL_FIELDS), notice=advice, more=more)
-    late = {row["since"] for row in rows if "-01T00:00:00" not in row["since"]}
-    warnings = [f"this first month lacks the bytes before {since}" for since in late]
-    return Report(rows, _format(rows, MONTH_FIELDS), warnings=warnings, more=more)
+    listing = fetch_rows(client, "/v1/usage", {"tenant": tenant, **query})
+    fields = TOTAL_FIELDS if query["month"] is None else MONTH_FIELDS
+    client.progress.stop()
+    first = next(iter(listing.rows), None)
+    if query["month"] is None and not wants_json():
+        click.echo(f"wgmap: {TOTAL_NOTICE}", err=True)
+    elif query["month"] and first and "-01T00:00:00" not in first["since"]:
+        print_warnings([f"this first month lacks the bytes before {first['since']}"])
+    print_listing(client, listing, _columns(fields), partial(_with_units, fields=fields))
+    return None
 
 
 def _print_csv(client: Client, query: dict[str, Any]) -> None:
@@ -82,9 +87,8 @@ def _print_csv(client: Client, query: dict[str, Any]) -> None:
     output.flush()
 
 
-def _format(rows: list[Row], fields: tuple[str, ...]) -> str:
-    columns = {field.replace("_", " "): field for field in fields}
-    return format_table((_with_units(row, fields) for row in rows), columns)
+def _columns(fields: tuple[str, ...]) -> Columns:
+    return {field.replace("_", " "): field for field in fields}
 
 
 def _with_units(row: Row, fields: tuple[str, ...]) -> Row:

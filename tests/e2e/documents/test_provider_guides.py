@@ -62,7 +62,8 @@ def test_a_month_of_moving_in_support_calls_and_bills(tmp_path: Path) -> None:
             run("cpe", "cp ../workstation/shop-router.conf /etc/wireguard/wg0.conf")
             run("cpe", "systemctl restart wg-quick@wg0 && ping -c 1 -w 60 10.66.255.1")
 
-            run("ms1", 'printf \'[rules.staff]\\nfrom = ["staf"]\\nto = ["*"]\\n\' > policy.toml')
+            rule = 'rules.staff = { from = ["staf"], to = ["*"], ports = ["*"] }'
+            run("ms1", f"echo '{rule}' > policy.toml")
             preview = run("ms1", "wgmap policy apply policy.toml --tenant 10001")
             assert "devices that lose access: 2 of 2" in preview
             every_third = "icmp type echo-request numgen inc mod 3 == 0 drop"

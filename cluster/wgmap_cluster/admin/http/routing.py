@@ -298,11 +298,11 @@ async def _respond(
 
 
 async def _encode_array(rows: Iterator[object]) -> Chunks:
-    """Encode a JSON array chunk by chunk, because it may have a hundred thousand rows."""
+    """Encode a JSON array in chunks, with a line for each row: there may be a hundred thousand."""
     separator = "["
     while batch := list(_encode_chunk(rows)):
-        yield (separator + ", ".join(batch)).encode()
-        separator = ", "
+        yield (separator + ",\n".join(batch)).encode()
+        separator = ",\n"
     yield b"[]" if separator == "[" else b"]"
 
 
