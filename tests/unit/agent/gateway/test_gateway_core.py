@@ -16,7 +16,7 @@ from support.builders.state_machine import prefix
 from support.core_control import MAX_RETRY_WAIT_S, SCHEDULE_RTT_S, schedule_for
 from wgmap.addresses import Endpoint
 from wgmap.protocol import devices as protocol
-from wgmap.protocol import parts
+from wgmap.protocol import inspection, parts
 from wgmap.protocol.devices import (
     Device,
     DeviceAnswer,
@@ -707,6 +707,36 @@ def test_a_key_that_flaps_between_two_endpoints_is_reported_but_roaming_is_not(
     assert f"{name_of(key.public)} alternates between {HOME} and {ELSEWHERE}" in note
     assert "two uplinks" in note
     assert not world.holder.core.notes(world.now + core.FLAP_S)
+    answer = inspect(world, key.public)
+    assert {answer.handshake.port, answer.other_place.port} == {HOME.port, ELSEWHERE.port}
+
+
+def inspect(world: World, key: PublicKey, name: str = "") -> inspection.DeviceAnswer:
+    question = inspection.DeviceQuestion(1, bytes(key), name or name_of(key))
+    return world.holder.core.inspect(world.now, question)
+
+
+def test_a_devices_last_handshake_and_bytes_outlast_its_session(world: World) -> None:
+    key = world.enrol(10)
+    world.connect(key)
+    connected = inspect(world, key.public)
+    assert (connected.is_connected, connected.handshake.port) == (True, HOME.port)
+    world.run(core.SILENT_S + 5)
+    gone = inspect(world, key.public)
+    assert (gone.is_connected, gone.bytes_in) == (False, connected.bytes_in)
+    assert (gone.handshake.age_s > core.SILENT_S, gone.bytes_in > 0) == (True, True)
+
+
+def test_a_former_key_that_still_tries_is_found_by_the_devices_name(world: World) -> None:
+    old, new = world.enrol(10), PrivateKey.generate()
+    world.connect(old)
+    world.revoke(old.public)
+    world.run(1)
+    world.initiate(old)
+    world.run(0.1)
+    answer = inspect(world, new.public, name_of(old.public))
+    assert (answer.refused.port, answer.is_former_key) == (HOME.port, True)
+    assert not inspect(world, new.public).refused
 
 
 @pytest.mark.parametrize(
@@ -729,8 +759,11 @@ def test_a_device_whose_handshakes_fail_is_named_until_one_completes(
     assert cause in note.what
     assert note.fix.index("PresharedKey") < note.fix.index("firewall")
     assert not gateway.notes(world.now + core.FAILURE_NOTE_S)
+    answer = inspect(world, key.public)
+    assert (answer.failing.port, answer.has_preshared_key) == (HOME.port, has_key)
     world.connect(key)
     assert not gateway.notes(world.now)
+    assert not inspect(world, key.public).failing
 
 
 def test_rekeys_and_replays_are_no_failed_handshakes(world: World) -> None:
