@@ -35,11 +35,14 @@ ROOT = Path(__file__).resolve().parent.parent
 sys.path.append(str(ROOT))  # The package bench is not installed.
 
 from bench import sizing, unit_costs  # noqa: E402
+from bench.commands.requests import LIST as LONGEST_LIST  # noqa: E402
 from bench.lookups.batches import WORK  # noqa: E402
 from bench.samples import KERNEL_BACKEND, NotPublishedError, group, read_published  # noqa: E402
 from bench.tenants import TARGETS as PAIR_TARGETS  # noqa: E402
 
 SIZING = "docs/deploy/requirements.md#hardware-sizing-for-map-servers"
+NAMED_COMMANDS = ("status", "tenant set", "peer show", "peer set", "device add", "policy why")
+SLOW_COMMAND_MS = 50  # Any other command has a row only beyond this.
 SIZED_FLEETS = (10_000, 65_000, 200_000, 500_000, sizing.MILLION)  # besides those that have run
 
 
@@ -347,6 +350,40 @@ def _fleet_pages() -> str:
         small, large = (results.median(f"{query}/{size}", "page") for size in sizes)
         rows.append((query, f"{small:.1f} ms", f"{large:.1f} ms", f"{large / small:.2f}"))
     return results.table(("query", *sizes, "ratio"), rows)
+
+
+def _commands() -> str:
+    results = _Results("commands", "requests/")
+    sizes = ("100 peers", "50,000 peers")
+    timed = [name for name in results.groups if name != LONGEST_LIST]
+    costs = {name: [results.median(f"{name}/{each}", "server") for each in sizes] for name in timed}
+    shown = [name for name in timed if name in NAMED_COMMANDS or costs[name][1] > SLOW_COMMAND_MS]
+    others = [name for name in timed if name not in shown]
+    rows = [(name, *(f"{each:.0f} ms" for each in costs[name])) for name in shown]
+    worst = (max(costs[name][column] for name in others) for column in range(len(sizes)))
+    rows.append((f"the other {len(others)}, at most", *(f"{each:.0f} ms" for each in worst)))
+    memory = (f"{results.median(f'{LONGEST_LIST}/{each}', 'memory'):.0f} MB" for each in sizes)
+    return results.table(("command or route", *sizes), [*rows, (LONGEST_LIST, *memory)])
+
+
+def _command_starts() -> str:
+    results = _Results("commands", "starts/")
+    releases = unit_costs.PREVIOUS, unit_costs.CURRENT
+    rows = []
+    for name in results.groups:
+        old, new = (results.median(f"{name}/{release}", "client") for release in releases)
+        rows.append((f"`wgmap {name}`", f"{old:.0f} ms", f"{new:.0f} ms", f"{new / old:.2f}"))
+    return results.table(("command", *releases, "ratio"), rows)
+
+
+def _bulk_commands() -> str:
+    results = _Results("commands", top_cases=("imports", "renewal"))
+    rows = []
+    for case in results.cases:
+        name, _, size = case.partition("/")[2].partition("/")
+        metric, unit = ("memory", "MB") if "--json" in name else ("CPU for each", "ms for each")
+        rows.append((name, size or "1,000 devices", f"{results.median(case, metric):.3g} {unit}"))
+    return results.table(("command", "size", "cost"), rows)
 
 
 def _customers() -> str:
@@ -981,6 +1018,9 @@ SECTIONS: dict[str, Callable[[], str]] = {
     "presence": _presence,
     "host-load": _host_load,
     "fleet-pages": _fleet_pages,
+    "commands": _commands,
+    "command-starts": _command_starts,
+    "bulk-commands": _bulk_commands,
     "customers": _customers,
     "customers-memory": _customers_memory,
     "agent-footprint": _agent_footprint,

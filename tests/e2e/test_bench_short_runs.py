@@ -29,6 +29,10 @@ def test_a_responder_answers_the_mix_of_a_survivor(tmp_path: Path) -> None:
     assert series["million/500 hosts", "unanswered"] == [0]
 
 
+def test_each_command_of_the_benchmark_succeeds_at_a_real_server(tmp_path: Path) -> None:
+    assert run_short("commands", "requests", tmp_path)["requests/backup/10 peers", "server"][0] > 0
+
+
 @pytest.mark.drill  # A shallow clone lacks the previous release.
 def test_only_the_previous_release_has_each_contact_acknowledged(tmp_path: Path) -> None:
     series = run_short("lookups", "batches", tmp_path)

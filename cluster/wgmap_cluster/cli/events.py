@@ -99,10 +99,15 @@ def _follow_events(client: Client, tenant: str | None, after: str | None) -> Ite
 
 
 def receive_events(
-    client: Client, tenant: str | None = None, after: str | None = None, *, follow: bool
+    client: Client,
+    tenant: str | None = None,
+    after: str | None = None,
+    *,
+    follow: bool,
+    subject: str | None = None,
 ) -> Iterator[Row]:
     """Yield the recent events or those after an ID, and with ``follow`` the new ones."""
-    query = given({"follow": int(follow), "tenant": tenant})
+    query = given({"follow": int(follow), "tenant": tenant, "subject": subject})
     headers = {"Last-Event-ID": quote(after)} if after else {}
     partial_line = b""
     for chunk in client.receive("/v1/events", query, headers=headers):

@@ -91,7 +91,7 @@ def trace(client: Client, eid: str, source: str | None, tenant: str | None) -> R
             steps += _contact_steps(contacts, source, str(peer))
     inspections = list(filter(None, (inspect_peer(client, end, measure=True) for end in ends)))
     steps += (_inspection_step(view) for view in inspections if view["reported_by"])
-    recent = receive_events(client, follow=False)
+    recent = receive_events(client, follow=False, subject=peer) if peer else ()
     events = [event for event in recent if (event["subject"], event["tenant"]) == (peer, tenant)]
     events = events[-MAX_EVENTS:]
     arrives = all(step.ok is not False for step in steps)

@@ -55,6 +55,10 @@ Newest: TypeAlias = Annotated[
         description="Without `follow` and Last-Event-ID: only so many of the newest events.",
     ),
 ]
+Subject: TypeAlias = Annotated[
+    str,
+    Field(max_length=63, description="Without `follow` and Last-Event-ID: only events about this."),
+]
 # The subject of these events is a peer. A tenant or a token may have the same name as a peer.
 _PEER_EVENTS = {
     "enrolled",
@@ -136,6 +140,7 @@ class EventHub:
         self,
         tenant: TenantId | None = None,
         newest: int = MAX_EVENTS,
+        subject: str = "",
         *,
         hide_managed: bool = False,
     ) -> Iterator[EventView]:
@@ -144,9 +149,10 @@ class EventHub:
         The cluster's include the changes of leader and reachability that this server has observed.
         """
         feed = self._feed(tenant)
-        events = _visible(feed, feed.last(newest), hide_managed=hide_managed)
+        wanted = [event for event in feed.last(newest) if subject in ("", event.subject)]
+        events = _visible(feed, wanted, hide_managed=hide_managed)
         numbered = ((event.number, _view(feed, event)) for event in events)
-        observations = list(self.observations) if tenant is None else []
+        observations = list(self.observations) if tenant is None and not subject else []
         return (view for _, view in heapq.merge(numbered, observations, key=itemgetter(0)))
 
     async def stream_events(  # noqa: PLR0913  # one for each parameter of the request
@@ -159,6 +165,7 @@ class EventHub:
         *,
         hide_managed: HideManaged = False,
         newest: Newest = MAX_EVENTS,
+        subject: Subject = "",
     ) -> Chunks:
         """Return the stored events as JSON lines, or stream new events.
 
@@ -177,7 +184,7 @@ class EventHub:
         elif last_event_id is not None:
             chunks = self._replay(selected, last_event_id, hide_managed=hide_managed)
         else:
-            chunks = _in_chunks(self.recent(selected, newest, hide_managed=hide_managed))
+            chunks = _in_chunks(self.recent(selected, newest, subject, hide_managed=hide_managed))
         async with aclosing(chunks):
             async for chunk in chunks:
                 yield chunk
