@@ -12,7 +12,9 @@ reading at ``close_month``.
 """
 
 from collections.abc import Iterator, Sequence
+from functools import reduce
 from itertools import islice, takewhile
+from math import inf
 
 import msgspec
 from msgspec.structs import replace
@@ -38,6 +40,8 @@ from wgmap_cluster.state.usage import excess_over, sum_of, totals_of
 KEPT_MONTHS = 13  # besides the open one
 TENANTS_PER_COMMAND = 100  # Their rows have up to 1.7 KB each.
 BEFORE_FIRST_MONTH = 0  # To close it only records the totals at which the first month begins.
+EARLIEST_MONTH = 12 * 2026  # A clock that shows an earlier one has not been set.
+STEP_BACK_S = 86_400.0  # The clocks must show an earlier month for so long before it opens again.
 _MONTHS = msgspec.msgpack.Decoder(tuple[MonthUsage, ...])
 
 
@@ -58,9 +62,23 @@ def months_of(state: State, tenant: Tenant) -> tuple[MonthUsage, ...]:
     usage = MonthUsage(month, traffic, max(hosts, row.most_hosts), max(devices, row.most_devices))
     for part in closed:
         if part.month == month:  # A wrong clock has closed it before its end.
-            hosts, devices = max(usage.hosts, part.hosts), max(usage.devices, part.devices)
-            usage = MonthUsage(month, sum_of(usage.traffic, part.traffic), hosts, devices)
+            usage = _added(usage, part)
     return *(each for each in closed if each.month != month), usage
+
+
+class MonthJudge:
+    """Decides on the leader which month to open. Clocks that are briefly behind change nothing."""
+
+    def __init__(self) -> None:
+        self._behind_since = inf
+
+    def is_due(self, state: State, month: int, now: float) -> bool:
+        """Return whether to propose ``CloseMonth`` for the month that the clocks show."""
+        calendar = state.cluster.calendar
+        is_behind = calendar is not None and month < calendar.month and not calendar.closing
+        self._behind_since = min(self._behind_since, now) if is_behind else inf
+        is_trusted = not is_behind or now - self._behind_since >= STEP_BACK_S
+        return month >= EARLIEST_MONTH and is_trusted and is_due(state, month)
 
 
 def is_due(state: State, month: int) -> bool:
@@ -83,13 +101,15 @@ def close_month(state: State, command: CloseMonth) -> Applied:
     )
     closing = calendar.closing
     if closing is None:
+        if early := list(islice(_deleted_after(state, command.month), TENANTS_PER_COMMAND)):
+            return Applied(tuple(_ending_in(row, command.month) for row in early))
         if command.month < calendar.month or calendar == Calendar(BEFORE_FIRST_MONTH):
             return Applied((replace(cluster, calendar=replace(calendar, month=command.month)),))
         closing = Closing(calendar.month, cluster.last_audit)
         calendar = replace(calendar, month=command.month, closing=closing)
         # No tenant is closed yet, because ``months_of`` reads the calendar from the state.
         return Applied((replace(cluster, calendar=calendar),))
-    if expired := list(islice(_expired(state, closing.month), TENANTS_PER_COMMAND)):
+    if closing.after is None and (expired := list(islice(_expired(state), TENANTS_PER_COMMAND))):
         return Applied(tuple(map(tombstone, expired)))
     tenants = list(islice(state.tenants_after(closing.after), TENANTS_PER_COMMAND))
     rows = [_closed(state, row) for row in tenants if row.first_audit <= closing.last_audit]
@@ -106,11 +126,31 @@ def _closed(state: State, tenant: Tenant) -> Billing:
     return Billing(tenant.number, _encode(months), totals_of(state, tenant.number))
 
 
-def _expired(state: State, last_month: int) -> Iterator[DeletedTenant]:
-    """Yield the deleted tenants whose months are all too old, once ``last_month`` is closed."""
-    return takewhile(
-        lambda row: row.last_month <= last_month - KEPT_MONTHS, state.deleted_tenants.values()
-    )
+def _expired(state: State) -> Iterator[DeletedTenant]:
+    """Yield the deleted tenants that have no month of those that this closing will keep."""
+    kept = months_of(state, next(state.tenants_after(None)))[-KEPT_MONTHS:]
+    oldest = min((usage.month for usage in kept), default=BEFORE_FIRST_MONTH)
+    return takewhile(lambda row: row.last_month < oldest, state.deleted_tenants.values())
+
+
+def _deleted_after(state: State, month: int) -> Iterator[DeletedTenant]:
+    """Yield the tenants that were deleted while a clock was ahead of a month."""
+    calendar = state.cluster.calendar
+    rows = state.deleted_tenants.values() if calendar and month < calendar.month else ()
+    return (row for row in rows if row.last_month > month)
+
+
+def _ending_in(row: DeletedTenant, month: int) -> DeletedTenant:
+    """Return a deleted tenant whose usage of later months counts for ``month``."""
+    months = decode_months(row.months)
+    last = reduce(_added, (each for each in months if each.month >= month))
+    earlier = (each for each in months if each.month < month)
+    return replace(row, last_month=month, months=_encode((*earlier, replace(last, month=month))))
+
+
+def _added(first: MonthUsage, second: MonthUsage) -> MonthUsage:
+    hosts, devices = max(first.hosts, second.hosts), max(first.devices, second.devices)
+    return MonthUsage(first.month, sum_of(first.traffic, second.traffic), hosts, devices)
 
 
 def _open_month(state: State, tenant: Tenant) -> int:

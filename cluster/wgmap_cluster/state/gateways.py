@@ -21,6 +21,10 @@ from wgmap.protocol.shared_gateways import (
 )
 from wgmap_cluster.state import commands, groups, life_cycle, peers, placements
 from wgmap_cluster.state.audit import record
+from wgmap_cluster.state.changes import (
+    changed,
+    fully,
+)
 from wgmap_cluster.state.commands import Applied, NewPeer, Reason, RefusedError
 from wgmap_cluster.state.peer_spec import GroupSpec, PeerSpec
 from wgmap_cluster.state.prefixes import covers, host, problem, text
@@ -78,7 +82,11 @@ def set_gateway(state: State, command: commands.SetGateway) -> Applied:
     new = replace(old, max_tenants=command.max_tenants)
     if new == old:
         return Applied(subjects=0)
-    entry = "set gateway", new.name, f"most tenants {new.max_tenants}"
+    entry = (
+        "set gateway",
+        new.name,
+        fully(changed("most tenants", old.max_tenants, new.max_tenants)),
+    )
     return Applied((new, *record(state, command.origin, entry)))
 
 

@@ -2,6 +2,7 @@
 
 import http.client
 import json
+import queue
 import re
 import select
 import ssl
@@ -10,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from http import HTTPStatus
 from pathlib import Path
+from threading import Thread
 from typing import Any, NamedTuple, TypeAlias
 from urllib.parse import parse_qs, quote, urlencode, urlsplit
 
@@ -138,7 +140,9 @@ def url_targets(urls: Iterable[str], ca: Path | None) -> list[UrlTarget]:
     return targets
 
 
-_Wait: TypeAlias = Callable[[http.client.HTTPConnection], None]  # until a response begins
+_Wait: TypeAlias = Callable[
+    [http.client.HTTPConnection], http.client.HTTPResponse
+]  # until a response begins
 
 
 class _Request(NamedTuple):
@@ -161,7 +165,7 @@ class _Connections:
         """Return a connection that nobody else uses. Raises OSError."""
         if self._idle:
             owner, connection, since = self._idle.pop()
-            if owner == target and now() - since < REUSE_S and not _has_answer(connection, 0):
+            if owner == target and now() - since < REUSE_S and not _is_readable(connection):
                 connection.sock.settimeout(timeout_s)
                 return connection
             connection.close()
@@ -181,11 +185,28 @@ class _Connections:
             self._idle.pop()[1].close()
 
 
-def _has_answer(connection: http.client.HTTPConnection, wait_s: float) -> bool:
+def _is_readable(connection: http.client.HTTPConnection) -> bool:
     """Return whether the server has sent something, or has closed the connection."""
     poller = select.poll()
     poller.register(connection.sock, select.POLLIN)
-    return bool(poller.poll(wait_s * 1000))
+    return bool(poller.poll(0))
+
+
+def _await_response(
+    connection: http.client.HTTPConnection,
+) -> queue.SimpleQueue[http.client.HTTPResponse | Exception]:
+    """Wait for a response in a thread: under TLS, a readable socket may have only a ticket."""
+    outcomes = queue.SimpleQueue[http.client.HTTPResponse | Exception]()
+
+    def read() -> None:
+        try:
+            outcomes.put(connection.getresponse())
+        except (OSError, http.client.HTTPException) as error:
+            outcomes.put(error)
+
+    connection.sock.settimeout(None)
+    Thread(target=read, daemon=True).start()
+    return outcomes
 
 
 class Client:
@@ -290,13 +311,17 @@ class Client:
         begins anew whenever it returns True.
         """
 
-        def wait(connection: http.client.HTTPConnection) -> None:
+        def wait(connection: http.client.HTTPConnection) -> http.client.HTTPResponse:
+            outcomes = _await_response(connection)
             deadline = now() + CHANGE_TIMEOUT_S
-            while not _has_answer(connection, PROGRESS_POLL_S):
+            while now() < deadline:
+                with suppress(queue.Empty):
+                    if isinstance(outcome := outcomes.get(timeout=PROGRESS_POLL_S), Exception):
+                        raise outcome
+                    return outcome
                 if is_progressing():
                     deadline = now() + CHANGE_TIMEOUT_S
-                elif now() > deadline:
-                    raise TimeoutError
+            raise TimeoutError
 
         with self._request(method, path, b"{}", CHANGE_TIMEOUT_S, wait=wait) as response:
             return _read_json(response)
@@ -462,9 +487,7 @@ def _send(connection: http.client.HTTPConnection, request: _Request) -> http.cli
         with suppress(OSError, http.client.HTTPException):
             return connection.getresponse()
         raise
-    if request.wait is not None:
-        request.wait(connection)
-    return connection.getresponse()
+    return request.wait(connection) if request.wait else connection.getresponse()
 
 
 def _describe(target: Target, error: OSError) -> str:

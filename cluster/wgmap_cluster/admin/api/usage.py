@@ -24,7 +24,7 @@ from wgmap_cluster.admin.api.fields import MAX_TENANT, PeerName, TenantRef
 from wgmap_cluster.admin.api.paging import ROWS_PER_BATCH, Page, PageSize
 from wgmap_cluster.admin.api.route import Barrier, Chunks, Route
 from wgmap_cluster.admin.api.tenants import Search
-from wgmap_cluster.admin.fleet import search_text
+from wgmap_cluster.admin.fleet import SearchWords, search_text
 from wgmap_cluster.admin.responders import Responders
 from wgmap_cluster.admin.tenant_lists import placed_with_ids
 from wgmap_cluster.log.interface import OperatorsLog
@@ -146,7 +146,7 @@ class UsageReports:
         """
         state = self._machine.state
         number = None if month is None else self._find_month(month)
-        wanted = search_text(search.strip())
+        wanted = SearchWords(search)
         total = None
         if tenant is not None or caller.is_tenant:
             named = _named(state, tenant, caller, with_deleted=month is not None)
@@ -275,8 +275,8 @@ def _named(
     return customers
 
 
-def _matches(state: State, customer: Customer, text: bytes, month: int | None) -> bool:
-    if text and text not in search_text(customer.name, customer.description):
+def _matches(state: State, customer: Customer, words: SearchWords, month: int | None) -> bool:
+    if words and not words.are_in(search_text(customer.name, customer.description)):
         return False
     return month is None or any(usage.month == month for usage in customer.months(state))
 

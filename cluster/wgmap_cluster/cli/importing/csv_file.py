@@ -27,7 +27,7 @@ MAX_HEADER_ROW = 30
 # Each column, and its other titles. Case, spaces and punctuation do not matter.
 COLUMNS = {
     "tenant": "customer, customer number, customer no, customer id, kunde, kundennummer, kundennr,"
-    " kdnr, mandant",
+    " kunden id, kdnr, mandant",
     "description": "company, customer name, beschreibung, firma, kundenname",
     "name": "device, device name, peer, gerät, gerätename, geraet",
     "kind": "type, art, typ",
@@ -76,8 +76,11 @@ def read(text: str, options: Options) -> Plan:
     """Return the plan of a CSV file. Raises ConfigError if it has no usable header."""
     header = _find_header(text)
     columns = header.columns
+    if "tenant" not in columns and not options.tenant:  # All customers would share one network.
+        advice = "rename it to tenant, or give the one tenant of all rows with --tenant"
+        raise ConfigError(f"line {header.line}: no column is known to have the customer; {advice}")
     reader = _Reader(options)
-    for line, cells in _records(text, header.separator):
+    for line, cells in _records(text, header.separator, is_strict=True):
         if line <= header.line or not any(cells) or cells == header.titles:
             continue
         if any(cells[len(columns) :]):
@@ -94,9 +97,12 @@ def read(text: str, options: Options) -> Plan:
     return reader.plan
 
 
-def _records(text: str, separator: str) -> Iterator[tuple[int, list[str]]]:
+def _records(
+    text: str, separator: str, *, is_strict: bool = False
+) -> Iterator[tuple[int, list[str]]]:
     """Yield each record with its first line. Raises ConfigError."""
-    reader = csv.reader(io.StringIO(text, newline=""), delimiter=separator, skipinitialspace=True)
+    lines = io.StringIO(text, newline="")
+    reader = csv.reader(lines, delimiter=separator, skipinitialspace=True, strict=is_strict)
     line = 1
     try:
         for cells in reader:
@@ -148,20 +154,17 @@ class _Reader:
                 raise ValueError("name: is required")
             return
         row = self._peer(line, values)
-        if tenant is not None:
-            row.fields["tenant"] = tenant.name
-            tenant.fields["peers"] += 1
-            networks = (*tenant.fields["networks"], *_networks(values, "routes"))
-            tenant.fields["networks"] = list(dict.fromkeys(networks))
-            tenant.fields["gateway_exit"] |= row.kind == "device" and row.fields["exit"]
+        row.fields["tenant"] = tenant.name
+        tenant.fields["peers"] += 1
+        networks = (*tenant.fields["networks"], *_networks(values, "routes"))
+        tenant.fields["networks"] = list(dict.fromkeys(networks))
+        tenant.fields["gateway_exit"] |= row.kind == "device" and row.fields["exit"]
         self.plan.rows.append(row)
 
-    def _tenant(self, line: int, values: dict[str, str]) -> Row | None:
+    def _tenant(self, line: int, values: dict[str, str]) -> Row:
         typed = values.get("tenant") or self._options.tenant
         if not typed:
-            if "tenant" in values:
-                raise ValueError("tenant: is empty; repeat it in each line, also of merged cells")
-            return None
+            raise ValueError("tenant: is empty; repeat it in each line, also of merged cells")
         if _SCIENTIFIC.fullmatch(typed):
             raise ValueError(f"tenant: the spreadsheet has rounded {typed}; format it as text")
         name = _named("tenant", typed).lower()

@@ -27,6 +27,7 @@ _NO_NAME = re.compile(
     r"|persistentkeepalive)\s*=",
     re.IGNORECASE,
 )
+_KEY = re.compile(r"[A-Za-z0-9+/]{42,}")  # A comment with one may hold a client's private key.
 _LABELLED = re.compile(
     r"(?:(?:friendly_)?name\s*[:=]|client\b:?|begin_peer\b|begin\b|peer\b:?)\s*(.+?)"
     r"(?:\s*\([0-9a-f-]+\))?",
@@ -105,6 +106,8 @@ def _sections(text: str, plan: Plan) -> list[_Section]:
     for number, line in enumerate(text.splitlines(), 1):
         content, _, comment = line.strip().partition("#")
         comment = comment.strip("# \t")
+        if _KEY.search(comment) and not _NO_NAME.match(comment):
+            comment = ""
         if header := SECTION.match(line):
             below = [comment] if comment else []
             sections.append(_Section(number, header[1].lower(), comments, below))

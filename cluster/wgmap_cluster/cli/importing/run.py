@@ -53,14 +53,19 @@ def import_file(client: Client, path: Path, options: Options) -> Report:
         folder.check()
     if not options.dry_run:
         if needs_folder:
-            folder.begin(_place(row) for row in pending if row.kind == "host")
+            keyless = (_place(row) for row in pending if row.fields.get("any_key"))
+            folder.begin(keyless, (_place(row) for row in pending if row.kind == "host"))
         for relative, text in plan.secrets.items():
             folder.write(relative, text)
         with repeatable():
             json_file.enrol(client, [row for row in pending if row.kind == "peer"], source)
             importer.add([row for row in pending if row.kind != "peer"])
         _raise_mistakes(source, plan.mistakes, "the other rows are imported; run it again")
-        folder.finish()
+        folder.finish(_place(row) for row in rows if row.kind != "tenant")
+        if folder.is_unfinished:
+            plan.warnings.append(
+                f"repeat the interrupted import of another list into {folder.path}"
+            )
     return _report(rows, plan, folder, is_dry_run=options.dry_run)
 
 

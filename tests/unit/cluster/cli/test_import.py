@@ -40,6 +40,7 @@ ListenPort = 51820
 PrivateKey = {HUB_KEY.encode()}
 
 # Büro Süd Laptop
+# PrivateKey = {HUB_KEY.encode()}
 [Peer]
 PublicKey = {LAPTOP}
 PresharedKey = {SECRET}
@@ -183,6 +184,8 @@ async def test_an_import_whose_answer_is_lost_resumes_without_a_loss_or_a_duplic
         patch.setattr(imports, "MAX_ROWS", 1)
         patch.setattr(Client, "change", lose_an_answer)
         assert "safe to run the command again" in (await run(cluster, CLEAN)).err
+    assert "repeat the interrupted" in (await run(cluster, "tenant,name\n10001,tablet\n")).err
+    Path("wgmap-import/10001/tablet.conf").unlink()  # noqa: ASYNC240
     assert (await run(cluster, CLEAN)).code == 0
     await check_result(cluster)
 
@@ -243,11 +246,24 @@ async def test_a_hubs_peers_keep_their_keys_and_no_secret_reaches_a_server(
     [
         ("a,b\n1,2\n", "a header that has a column tenant or name"),
         ("Kunde;Kundennummer;Gerät\n", "Kunde and Kundennummer both mean tenant"),
+        ("Account;Device\n1;a\n", "no column is known to have the customer"),
+        (
+            'tenant;name;comment\n1;a;"old\n2;b;\n',
+            "line 2: unexpected end of data; is a quote left",
+        ),
         (b"PK\x03\x04\x14\0\0\0", "not text"),
         (HUB.replace("ListenPort", "# "), "is this a client's file?"),
-        (HUB.replace(SECRET, SECRET[:-2]), "line 7: PresharedKey is not 44 characters"),
+        (HUB.replace(SECRET, SECRET[:-2]), "line 8: PresharedKey is not 44 characters"),
     ],
-    ids=["no header", "two titles", "a workbook", "a client", "a damaged secret"],
+    ids=[
+        "no header",
+        "two titles",
+        "no customers",
+        "open quote",
+        "a workbook",
+        "a client",
+        "a damaged secret",
+    ],
 )
 async def test_an_unusable_file_is_refused_with_its_cause(
     cluster: Cluster, content: str | bytes, cause: str

@@ -111,6 +111,26 @@ async def test_a_wrong_clock_loses_no_month(cluster: Cluster) -> None:
     assert await bill(cluster, "2026-11") == {"acme": 321}
 
 
+async def test_clocks_that_are_ahead_lose_no_deleted_tenant(cluster: Cluster) -> None:
+    await cluster.set_tenant(8)
+    for tenant, month in ("t8", "2046-01"), ("acme", "2046-02"):
+        await relay(cluster, 1)
+        await json_of(cluster, "tenant", "delete", tenant)
+        await begin(cluster, month)
+    await begin(cluster, "2026-11")
+    assert await bill(cluster, "2026-11") == {"acme": 2, "t8": 0}
+
+
+async def test_clocks_must_be_behind_for_a_day_before_a_month_opens_again(cluster: Cluster) -> None:
+    judge = billing.MonthJudge()
+
+    def is_due(month: str, days: float) -> bool:
+        return judge.is_due(cluster.machine.state, parse_month(month), days * 86_400)
+
+    assert (is_due("2026-10", 0), is_due("2026-11", 0.5), is_due("2026-10", 1.1)) == (False,) * 3
+    assert (is_due("1970-01", 5), is_due("2026-10", 5), is_due("2026-12", 5)) == (False, True, True)
+
+
 async def test_a_new_tenant_of_an_old_name_and_number_has_a_row_of_its_own(
     cluster: Cluster,
 ) -> None:
