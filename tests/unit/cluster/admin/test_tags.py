@@ -60,12 +60,12 @@ async def test_tags_are_sorted_replaced_added_removed_and_audited(cluster: Clust
     details = [row.detail for row in cluster.machine.state.audit.values() if row.subject == "a1"]
     assert details == [
         "10.66.1.0/24; tags env=prod web",
-        "limit 3",
-        "tags db",
-        "tags db env=a",
-        "tags db env=b",
-        "tags db",
-        "no tags",
+        "limit 3 (was default)",
+        "tags db (was env=prod web)",
+        "tags db env=a (was db)",
+        "tags db env=b (was db env=a)",
+        "tags db (was db env=b)",
+        "no tags (was db)",
     ]
 
 

@@ -228,7 +228,7 @@ async def test_audit_lists_the_latest_entries_or_those_after_a_number(cluster: C
         (4, "revoke", "a1"),
     ]
     assert rows[2]["server"] == "ms1"
-    assert rows[2]["detail"] == "limit 5"
+    assert rows[2]["detail"] == "limit 5 (was default)"
     assert [row["number"] for row in await json_of(cluster, "audit", "--limit", "1")] == [4]
     assert [row["number"] for row in await json_of(cluster, "audit", "--since", "3")] == [4]
     since = await json_of(cluster, "audit", "--since", "1", "--limit", "2")

@@ -47,8 +47,7 @@ async def test_a_description_can_be_searched_listed_and_removed(
     await run(cluster, kind, "set", name, "--description", "")
     assert json.loads(await run(cluster, kind, "list", "--search", "東", "--json")) == []
     audit = await run(cluster, "audit")
-    assert "no description" in audit
-    assert audit.isascii()
+    assert f"no description (was {json.dumps(TEXT, ensure_ascii=False)})" in audit
 
 
 async def test_a_backup_keeps_descriptions_of_hosts_groups_devices_and_tenants(

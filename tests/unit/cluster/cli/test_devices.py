@@ -126,7 +126,7 @@ async def test_a_group_is_changed_shown_and_deleted(cluster: Cluster) -> None:
     ]
     assert re.search(r"free addresses: +236 of 254", await run(cluster, "group show access"))
     assert "access" in await run(cluster, "group list")
-    assert "has 1 devices" in await refusal(cluster, "group delete access")
+    assert "has a device" in await refusal(cluster, "group delete access")
     assert "has devices" in await refusal(cluster, "group set access --no-gateway-key")
     await run(cluster, "peer delete box")
     assert (await json_of(cluster, "group show access"))["pool_free"] == 253

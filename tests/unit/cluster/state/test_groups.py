@@ -209,7 +209,7 @@ def test_changes_that_would_orphan_a_groups_member_or_device_are_refused(driver:
         (set_peer(machine, "gw", prefixes=(prefix("10.66.0.0/21"), ipv6_pool)), "host router"),
         (set_peer(machine, "gw", as_group=GroupSpec(FLOATING.packed)), "remove its gateway key"),
         (set_peer(machine, "gw", as_group=None), "a group cannot become a host"),
-        (set_peer(machine, "gw", move_to=TenantId(7)), "has 1 devices"),
+        (set_peer(machine, "gw", move_to=TenantId(7)), "has a device"),
         (set_peer(machine, "gw", control_key=key(5)), "a group has no control key"),
         (set_peer(machine, "a1", device_key=key(5)), "a host cannot become a device"),
         (set_peer(machine, "a1", move_to=TenantId(7)), "must leave group gw"),
@@ -218,7 +218,7 @@ def test_changes_that_would_orphan_a_groups_member_or_device_are_refused(driver:
             Invite("i", "phone", DEFAULT_TENANT, PeerSpec(), (key(50),), 60, 1, True, ORIGIN),
             "only hosts",
         ),
-        (Revoke("gw", ORIGIN), "has 1 devices"),
+        (Revoke("gw", ORIGIN), "has a device"),
     ):
         assert cause in refusal(driver, command)
     driver.done(set_peer(machine, "gw", prefixes=(prefix("10.66.0.0/23"), ipv6_pool)))

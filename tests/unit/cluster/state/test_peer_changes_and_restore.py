@@ -119,7 +119,7 @@ def test_the_audit_row_of_a_peer_change_lists_the_changed_settings_but_no_secret
     driver.done(set_peer(driver.machine, "a1", new_name="b1", limit=3, lisp_key=b"hush!"))
     row = list(driver.machine.state.audit.values())[-1]
     assert (row.action, row.subject) == ("set", "a1")
-    assert row.detail == "renamed to b1; LISP authentication; limit 3"
+    assert row.detail == "renamed to b1; LISP authentication; limit 3 (was default)"
 
 
 # Batches.
