@@ -89,12 +89,10 @@ def test_a_backup_is_taken_at_any_server(lab: Lab, tmp_path: Path) -> None:
         assert value["mappings"] == sum(len(agent.eids) for agent in lab.file.agents)
 
 
-def test_events_name_the_leader_and_the_audit_trail_names_the_enrolled_peers(lab: Lab) -> None:
-    def leader() -> bool | None:
-        lines = lab.wgmap("events", "--json").splitlines()
-        return any(json.loads(line)["event"] == "leader elected" for line in lines) or None
-
-    wait_until(leader, "an event about the leader")
+def test_events_and_the_audit_trail_name_the_enrolled_peers(lab: Lab) -> None:
+    lines = lab.wgmap("events", "--json").splitlines()
+    subjects = {json.loads(line)["subject"] for line in lines}
+    assert subjects >= {agent.name for agent in lab.file.agents}
     rows = json.loads(lab.wgmap("audit", "--json"))
     enrolled = {row["subject"] for row in rows if row["action"] == "enrol"}
     assert {agent.name for agent in lab.file.agents} <= enrolled

@@ -124,6 +124,20 @@ def search_text(*parts: str) -> bytes:
     return unicodedata.normalize("NFC", " ".join(parts).casefold()).encode(errors="replace")
 
 
+class SearchWords(list[bytes]):
+    """The words of a search, the longest first. A text matches if it has them all, in any order."""
+
+    def __init__(self, search: str) -> None:
+        super().__init__(sorted(set(search_text(search).split()), key=len, reverse=True))
+
+    def are_in(self, text: bytes) -> bool:
+        """Return whether a ``search_text`` contains all words."""
+        for word in self:  # noqa: SIM110  # With ``all``, a search would take twice as long.
+            if word not in text:
+                return False
+        return True
+
+
 def natural_order(name: str, tenant: TenantId) -> str:
     """Return a sort key that puts cpe-2 before cpe-10, and sorts equal names by tenant."""
     return f"{_DIGITS.sub(_sortable_number, name.lower())} {tenant:010}"

@@ -207,7 +207,7 @@ def set_tenant(
     if count := view["outdated_devices"]:
         files = "1 device needs" if count == 1 else f"{count} devices need"
         notices.append(f"{files} the new values that wgmap device show prints; the keys stay")
-    report = _report(view, "; ".join(notices))
+    report = _report(view, "; ".join(notices))._replace(warnings=view.get("warnings", ()))
     return _name_unconfirmed(report, view["left_gateway"], view["unconfirmed_seats"])
 
 
@@ -270,7 +270,8 @@ def erase_tenant(client: Client, tenant: str, yes: bool) -> Report:
     with repeatable():
         view = client.change("POST", f"{_path(tenant)}/erase", {})
     placeholders = ", ".join(view["placeholders"])
-    return Report(view, f"tenant {tenant} is now {placeholders}, in {view['rows']:,} rows")
+    text = f"tenant {tenant} is now {placeholders}, in {view['rows']:,} rows"
+    return Report(view, text, notice="an import of a list that still has it would add it again")
 
 
 def _watch_deletion(client: Client, tenant: str) -> Callable[[], bool]:

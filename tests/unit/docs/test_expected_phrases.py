@@ -35,6 +35,7 @@ UNLISTED = (
     "No appropriate name servers",  # resolvectl
     "missing required arguments",  # Ansible
     "changed this peer",
+    "session yes at",
 )
 ADVICE = "expect what the product prints now; if the phrase is right, add it to UNLISTED"
 ANY = "*"

@@ -82,6 +82,7 @@ class Contacts:
         """
         if other and not peer:
             raise ConfigError("other: requires peer")
+        ROOT.select_tenant(self._machine.state, tenant)  # A mistyped one would show no contacts.
         numbers = self._peer_number(peer, tenant), self._peer_number(other, tenant)
         query = ContactsQuery(0, *numbers, limit)
         others = self._log.status().others

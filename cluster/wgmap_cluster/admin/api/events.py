@@ -116,6 +116,7 @@ class EventHub:
         self._wakeups = defaultdict[TenantId | None, asyncio.Event](asyncio.Event)
         self._closed = False
         self._leader: str | None = None
+        self._has_polled = False
         self._connected: dict[str, bool] = {}  # by server
 
     def routes(self) -> list[Route]:
@@ -280,8 +281,10 @@ class EventHub:
         if leader != self._leader:
             detail = f"after {self._leader}" if self._leader else ""
             event = "leader elected" if leader else "leader lost"
-            self._observe(event, leader or "", detail)
+            if self._has_polled:  # The leader at the start may have been elected long ago.
+                self._observe(event, leader or "", detail)
             self._leader = leader
+        self._has_polled = True
         connected = {name: server.connected for name, server in status.others.items()}
         for name, is_connected in sorted(connected.items()):
             if is_connected != self._connected.get(name, is_connected):

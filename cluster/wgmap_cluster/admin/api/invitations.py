@@ -18,6 +18,7 @@ from wgmap_cluster.admin.api.fields import Prefixes, TenantRef, validity
 from wgmap_cluster.admin.api.paging import Cursor, Page, PageSize, cut_page, scan
 from wgmap_cluster.admin.api.peers import PeerSettings, SettingsView, group_finder, settings_view
 from wgmap_cluster.admin.api.route import Route
+from wgmap_cluster.admin.fleet import SearchWords, search_text
 from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.membership.endpoints import invited_server
 from wgmap_cluster.state import rows
@@ -34,7 +35,10 @@ NAME_PATTERN = r"^([A-Za-z0-9]|\{host\}|\{n\})([A-Za-z0-9_.-]|\{host\}|\{n\}){0,
 NameTemplate = Annotated[
     str,
     StringConstraints(strict=True, pattern=NAME_PATTERN),
-    explained("must be 1 to 40 of {host}, {n}, letters, digits, and after the first '_', '.', '-'"),
+    explained(
+        "must begin with a letter or a digit, and have up to 40 letters, digits, dots, hyphens and"
+        " underscores; it may contain {host} and {n}"
+    ),
 ]
 ValidField = Annotated[int, Field(strict=True), validity(MAX_VALID_DAYS)]
 PersonName = Annotated[str, Field(min_length=1, description="The name, in upper or lower case.")]
@@ -178,7 +182,7 @@ class Invitations:
         """
         state = self._machine.state
         selected = caller.select_tenant(state, tenant)
-        wanted = search.strip().casefold()
+        wanted = SearchWords(search)
         by_id = attrgetter("id")
         if selected is None:
             visible = list(state.invitations.values())
@@ -191,7 +195,7 @@ class Invitations:
         def matches(row: rows.Invitation) -> bool:
             names = row.id, row.name, state.tenant_label(row.tenant), row.person, row.last
             texts = *names, row.spec.description, *row.spec.tags
-            return any(wanted in text.casefold() for text in texts)
+            return wanted.are_in(search_text(*filter(None, texts)))
 
         found, total = await scan(visible, matches, by_id, after)
         page, cursor = cut_page(found, limit, by_id)

@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import heapq
 import ipaddress
+import re
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import islice
@@ -16,9 +17,10 @@ from typing import Annotated, Any, Generic, NamedTuple, TypeAlias, TypeVar
 
 from pydantic import Field
 
-from wgmap.addresses import prefix_to_bytes
+from wgmap.addresses import Endpoint, prefix_to_bytes
 from wgmap.identifiers import PackedPrefix
 from wgmap.wg.keys import PublicKey
+from wgmap_cluster.admin.fleet import SearchWords, search_text
 from wgmap_cluster.state.prefixes import overlaps
 
 DEFAULT_PAGE_SIZE = 100
@@ -43,11 +45,12 @@ class Page(NamedTuple, Generic[RowT]):
 
 
 class SearchTerm:
-    """A search text, interpreted as a part of a name and, if possible, as a prefix or a key."""
+    """A search text, interpreted as words and, if possible, as a prefix, an endpoint or a key."""
 
     def __init__(self, text: str) -> None:
         text = text.strip()
         self.text = text.lower()
+        self.words = SearchWords(text)
         self.prefix: PackedPrefix | None = None
         self.address: bytes | None = None
         self.key: bytes | None = None
@@ -55,6 +58,13 @@ class SearchTerm:
             network = ipaddress.ip_network(text, strict=False)
             self.prefix = prefix_to_bytes(network)
             self.address = None if "/" in text else network.network_address.packed
+        self.port: int | None = None  # Only an endpoint has one.
+        with contextlib.suppress(ValueError):
+            endpoint = Endpoint.parse(text)
+            self.address, self.port = endpoint.address.packed, endpoint.port
+        self.is_partial = self.prefix is None and self.address is None
+        if self.is_partial:
+            self.prefix = _prefix_begun_by(text)
         with contextlib.suppress(ValueError):
             self.key = bytes(PublicKey.parse(text))
 
@@ -66,7 +76,7 @@ class SearchTerm:
         addresses: Collection[bytes | None],
     ) -> bool:
         """Return whether the search term is in a row's text, or fits its key, address or prefix."""
-        if self.text in text.lower() or self.key == key or self.address in addresses:
+        if self.words.are_in(search_text(text)) or self.key == key or self.address in addresses:
             return True
         return self.overlaps(prefixes)
 
@@ -74,6 +84,18 @@ class SearchTerm:
         """Return whether the search term is an address or prefix that overlaps a given prefix."""
         wanted = self.prefix
         return wanted is not None and any(overlaps(wanted, prefix) for prefix in prefixes)
+
+
+def _prefix_begun_by(text: str) -> PackedPrefix | None:
+    """Return the network of the beginning of an address, such as ``10.66.8`` or ``fd66:``."""
+    with contextlib.suppress(ValueError):
+        if re.fullmatch(r"([0-9]+\.){1,3}[0-9]*", text):
+            octets = text.removesuffix(".").split(".")
+            address = ".".join([*octets, "0", "0", "0"][:4])
+            return prefix_to_bytes(ipaddress.IPv4Network((address, 8 * len(octets))))
+        if re.fullmatch(r"([0-9A-Fa-f]+:){1,7}", text):
+            return prefix_to_bytes(ipaddress.IPv6Network((f"{text}:", 16 * text.count(":"))))
+    return None
 
 
 def cut_page(

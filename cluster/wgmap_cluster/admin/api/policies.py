@@ -1,6 +1,6 @@
 """The policy (ACL) of a tenant: show, compare, apply, remove and explain it."""
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from functools import lru_cache, partial
 from hashlib import sha256
@@ -32,6 +32,7 @@ from wgmap_cluster.admin.policy_diff import RuleChanges
 from wgmap_cluster.admin.policy_jobs import Compared, Explain, LossView, Parse, Subject
 from wgmap_cluster.admin.responders import Responders
 from wgmap_cluster.log.interface import OperatorsLog
+from wgmap_cluster.peer_config.device_file import DEFAULT_DOMAIN
 from wgmap_cluster.policy import file
 from wgmap_cluster.policy.ends import PeerEnd, peer_with
 from wgmap_cluster.policy.explain import Explanation
@@ -42,16 +43,17 @@ from wgmap_cluster.state.groups import has_exit
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.prefixes import host
 from wgmap_cluster.state.rows import MAX_POLICY_CHUNKS, POLICY_CHUNK_BYTES, Peer, PolicyPiece, Role
+from wgmap_cluster.state.state import State
 from wgmap_cluster.stream.notes import ClusterTime
 
 MAX_BODY_BYTES = 2 * file.OPERATOR_LIMITS.text_bytes  # JSON escapes quotes and line ends.
 TENANT_RATE = Rate(per_s=0.5, burst=20)  # comparisons and changes, at each server
 MAX_SUMMARY = 256  # characters in the audit trail
 EndName: TypeAlias = Annotated[
-    str, Field(max_length=63, description="The name of a peer, or an overlay address.")
+    str, Field(max_length=253, description="A peer's name or DNS name, or an overlay address.")
 ]
 ExitName: TypeAlias = Annotated[
-    str, Field(max_length=63, description="The exit node, if the destination is a public address.")
+    str, Field(max_length=253, description="The exit node, if the destination is a public address.")
 ]
 ServiceName: TypeAlias = Annotated[
     str, Field(max_length=32, description="Such as tcp/22, udp/53 or icmp. Empty means any.")
@@ -307,12 +309,13 @@ class Policies:
         caller: Caller = ROOT,
     ) -> WhyView:
         """Name the rules that allow a connection, or the nearest rules and what each lacks."""
+        service = service.lower()
         try:
             wanted = Service.parse(service) if service else None
         except ValueError as error:
             raise ConfigError(f"service: {error}") from error
         if tenant is None and literal_address(source) is None:
-            tenant = caller.find_peer(self._machine.state, source, None).tenant
+            tenant = self._tenant_of(source, caller)
         number = self._find_tenant(caller, tenant)
         if exit_node:
             far_end = self._find_exit(number, exit_node, destination)
@@ -331,12 +334,9 @@ class Policies:
             "exception": None,
             "nearest": [],
         }
-        if exit_node and ends[0].spec.is_device and not has_exit(self._machine.state, ends[0].spec):
-            view["allowed"] = False
-            view["exception"] = (
-                f"{ends[0].name} may not reach the Internet; wgmap peer set --exit allows that"
-            )
-            return view
+        obstacles = _obstacles(self._machine.state, number, ends, to_internet=bool(exit_node))
+        if obstacle := next(obstacles, None):
+            return {**view, "allowed": False, "exception": obstacle}
         if policy is None or ends[0].name == ends[1].name:
             return view
         job = Explain(policy, Subject.of(ends[0]), Subject.of(ends[1]), wanted)
@@ -406,10 +406,17 @@ class Policies:
             raise ConfigError(f"{destination} is in the overlay, so no exit leads there")
         return end._replace(address=host(address.packed))
 
+    def _tenant_of(self, name: str, caller: Caller) -> TenantId:
+        """Return the tenant of the one peer with a name or a DNS name. Raises WgmapError."""
+        try:
+            return caller.find_peer(self._machine.state, name, None).tenant
+        except NotFoundError:
+            return caller.find_peer(self._machine.state, name.partition(".")[0], None).tenant
+
     def _find_end(self, tenant: TenantId, given: str) -> PeerEnd:
         """Return the peer with a name, or the one that has an address. Raises NotFoundError."""
         state = self._machine.state
-        peer = state.peer(given, tenant)
+        peer = state.peer(given, tenant) or _peer_by_dns_name(state, tenant, given)
         if peer is not None and not peer.revoked:
             return PeerEnd.of(state, peer)
         if literal := literal_address(given):
@@ -418,6 +425,32 @@ class Policies:
                 return PeerEnd.of(state, owner, address)
         label = state.tenant_label(tenant)
         raise NotFoundError(f"no peer of tenant {label} has the name or address {given!r}")
+
+
+def _peer_by_dns_name(state: State, tenant: TenantId, name: str) -> Peer | None:
+    name = name.lower().removesuffix(".")
+    row = state.tenant(tenant)
+    return state.peer(name.removesuffix(f".{(row and row.domain) or DEFAULT_DOMAIN}"), tenant)
+
+
+def _obstacles(
+    state: State, tenant: TenantId, ends: tuple[PeerEnd, PeerEnd], *, to_internet: bool
+) -> Iterator[str]:
+    """Yield what stops a connection whatever the rules say."""
+    if state.is_suspended(tenant):
+        yield f"tenant {state.tenant_label(tenant)} is suspended"
+    for peer in filter(None, (state.peer(end.name, tenant) for end in ends)):
+        if not peer.is_active:
+            yield f"{peer.name} is suspended"
+        group = state.group_of(peer) if peer.spec.is_device else None
+        if group is not None and not group.is_active:
+            yield f"{group.name}, the gateway of {peer.name}, is suspended"
+        served = group or peer
+        members = state.groups.members(served.number)
+        if members and not any(state.peers[member].is_active for member in members):
+            yield f"all members of {served.name} are suspended"
+    if to_internet and ends[0].spec.is_device and not has_exit(state, ends[0].spec):
+        yield f"{ends[0].name} may not reach the Internet; wgmap peer set --exit allows that"
 
 
 def _summarize(old: RuleSet, new: RuleSet) -> str:

@@ -35,6 +35,7 @@ from wgmap_cluster.stream.notes import ClusterTime, ServerNote
 class StatusView(TypedDict):
     """The result of ``wgmap status``."""
 
+    server: str  # the one that answers
     health: HealthView
     problems: list[ProblemView]  # the most urgent first
     leader: str | None
@@ -131,6 +132,7 @@ class Status:
         return {
             "health": summarize(facts, problems),
             "problems": problems,
+            "server": self._name,
             "leader": log_status.leader,
             "engine": "embedded" if self._voters else "etcd",
             "term": log_status.term if self._voters else None,

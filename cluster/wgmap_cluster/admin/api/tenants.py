@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+from collections.abc import Iterator
 from operator import itemgetter
 from typing import Annotated, TypeAlias
 
@@ -36,9 +37,9 @@ from wgmap_cluster.admin.fleet import (
     PEERS_PER_BATCH,
     Fleet,
     FleetEntry,
+    SearchWords,
     narrow,
     natural_order,
-    search_text,
 )
 from wgmap_cluster.admin.handoffs import HandoffView
 from wgmap_cluster.admin.rankings import (
@@ -77,7 +78,7 @@ POLL_S = 0.2
 _LABEL = "[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
 
 Search: TypeAlias = Annotated[
-    str, Field(max_length=100, description="A part of a name or a description.")
+    str, Field(max_length=100, description="Words that a name or a description must contain.")
 ]
 Order: TypeAlias = Annotated[
     TenantOrder,
@@ -189,6 +190,7 @@ class ChangedTenantView(TenantView):
     left_gateway: str | None  # the shared gateway that this change took it off
     unconfirmed_seats: list[int]  # of that gateway; their machines may still serve it
     outdated_devices: int  # whose files lack the new overlay or domain
+    warnings: list[str]  # about a quota that is below what the tenant has
 
 
 class DeletedTenantView(TenantView):
@@ -202,6 +204,17 @@ def _require_etag(revision: int | None, row: Tenant) -> None:
     """Raise ChangedError if a request's If-Match is given, and is not the tenant's ETag."""
     if revision not in (None, etag(row)):
         raise ChangedError(f"{Reason.CHANGED}: tenant {row.name} is at tag {etag(row)}")
+
+
+def _exceeded_quotas(view: TenantView) -> Iterator[str]:
+    """Yield a warning for each quota that is below what a tenant has."""
+    for noun, used, limit in (
+        ("peers", view["peers"], view["max_peers"]),
+        ("mappings", view["mappings"], view["max_mappings"]),
+        ("bytes of memory", view["bytes"], view["max_bytes"]),
+    ):
+        if limit and used > limit:
+            yield f"its {used:,} {noun} stay, but it gets no more: the quota is {limit:,}"
 
 
 def _parse_cursor(cursor: str) -> Position:
@@ -258,13 +271,13 @@ class Tenants:
     ) -> Page[TenantView]:
         """List the tenants: all, or a page if `limit` is given."""
         await self._fleet.settle(caller.tenant)
-        wanted = search_text(search.strip())
+        wanted = SearchWords(search)
         start = _parse_cursor(after) if after else None
         tenants = self._fleet.tenants
 
         def matches(entry: TenantEntry) -> bool:
             return (
-                wanted in entry.text
+                wanted.are_in(entry.text)
                 and (state is None or state == tenant_state(entry.row))
                 and domain in (None, entry.row.domain)
             )
@@ -327,6 +340,7 @@ class Tenants:
             **new,
             "left_gateway": left.gateway if left else None,
             "unconfirmed_seats": seats,
+            "warnings": list(_exceeded_quotas(new)),
             "outdated_devices": await self._count_outdated_devices(old, new),
         }
 

@@ -17,7 +17,7 @@ from wgmap_cluster.admin.api.executor import Execute
 from wgmap_cluster.admin.api.fields import GatewayName, SeatNumber, TenantRef, format_time, validity
 from wgmap_cluster.admin.api.paging import Cursor, Page, PageSize, cut_page, scan
 from wgmap_cluster.admin.api.route import Route
-from wgmap_cluster.admin.fleet import Fleet
+from wgmap_cluster.admin.fleet import Fleet, SearchWords, search_text
 from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.state.commands import (
     MAX_RESUMED,
@@ -156,14 +156,14 @@ class Tokens:
         """List the tokens by name, without their secrets: all, or a page if `limit` is given."""
         state = self._machine.state
         selected = ROOT.select_tenant(state, tenant)
-        wanted = search.strip().lower()
+        wanted = SearchWords(search)
         by_name = attrgetter("name")
 
         def matches(token: Token) -> bool:
             if suspended and not token.suspended:
                 return False
             label = "" if token.tenant is None else state.tenant_label(token.tenant)
-            return any(wanted in text.lower() for text in (token.name, label, token.role.name))
+            return wanted.are_in(search_text(token.name, label, token.role.name))
 
         if selected is not None:
             own = [state.tokens[name] for name in state.tenant_index.keys(selected, "token")]

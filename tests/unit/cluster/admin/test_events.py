@@ -69,8 +69,19 @@ async def test_a_registration_has_the_time_of_its_proposal(cluster: Cluster) -> 
     assert event["time"] >= before
 
 
+async def first_poll(cluster: Cluster) -> None:
+    await eventually(lambda: cluster.api.events._has_polled)
+
+
+async def observe_an_election(cluster: Cluster) -> None:
+    await first_poll(cluster)
+    cluster.log.leader = "ms2"
+    await eventually(lambda: ("leader elected", "ms2", "after ms1") in events_of(cluster))
+
+
 async def test_electing_and_losing_a_leader_cause_events(cluster: Cluster) -> None:
-    await eventually(lambda: ("leader elected", "ms1", "") in events_of(cluster))
+    await first_poll(cluster)
+    assert not cluster.api.events.observations
     cluster.log.leader = None
     await eventually(lambda: events_of(cluster)[-1] == ("leader lost", "", "after ms1"))
     cluster.log.leader = "ms2"
@@ -93,7 +104,7 @@ async def test_open_streams_are_limited_per_caller_and_not_globally(cluster: Clu
 
 
 async def test_events_and_charts_survive_a_restart(cluster: Cluster, tmp_path: Path) -> None:
-    await eventually(lambda: ("leader elected", "ms1", "") in events_of(cluster))
+    await observe_an_election(cluster)
     cluster.api.history.take_sample()
     recent.save(cluster.api, tmp_path)
 
@@ -108,7 +119,7 @@ async def test_events_and_charts_survive_a_restart(cluster: Cluster, tmp_path: P
 async def test_a_saved_events_file_is_ignored_if_corrupt_or_from_another_cluster(
     cluster: Cluster, tmp_path: Path
 ) -> None:
-    await eventually(lambda: bool(cluster.api.events.observations))
+    await observe_an_election(cluster)
     recent.save(cluster.api, tmp_path)
     other = await found(tmp_path / "other.sock")
     other.machine.state.put(replace(other.machine.state.cluster, id=b"o" * 16))
@@ -156,9 +167,7 @@ async def test_a_restore_is_one_event_and_invalidates_old_event_ids(
 
 
 async def test_a_server_becoming_unreachable_or_reachable_causes_an_event(cluster: Cluster) -> None:
-    await eventually(
-        lambda: ("leader elected", "ms1", "") in events_of(cluster)
-    )  # The first poll of the servers' status has run.
+    await first_poll(cluster)
     cluster.log.lose("ms3")
     await eventually(lambda: events_of(cluster)[-1] == ("unreachable", "ms3", ""))
     cluster.log.hear("ms3", 1)

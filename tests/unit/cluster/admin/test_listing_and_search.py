@@ -11,7 +11,7 @@ import aiohttp
 import pytest
 
 from support.builders import state_machine
-from support.builders.admin_cluster import Cluster, serving
+from support.builders.admin_cluster import Cluster, json_of, serving
 from wgmap.identifiers import DEFAULT_TENANT, PackedPrefix, PeerNumber, TenantId
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin.api import audit
@@ -263,3 +263,30 @@ async def test_tenants_are_ordered_and_paged(cluster: Cluster) -> None:
     assert await pages(cluster, f"{path}&state=suspended", "name") == [[]]
     _, response = await get(cluster, f"{path}&after=shop-9")
     assert response.status == 400
+
+
+@pytest.mark.parametrize(
+    ("search", "found"),
+    [
+        ("cpe-berlin-01.wgmap", "cpe-berlin-01"),
+        ("CPE-Berlin-01.wgmap.", "cpe-berlin-01"),
+        ("cpe-berlin-01.example", ""),
+        ("berlin cpe", "cpe-berlin-01"),
+        ("map", ""),
+        ("10.66.8.", "cpe-berlin-01"),
+        ("10.66.8", "cpe-berlin-01"),
+        ("192.0.2.", "cpe-berlin-01"),
+        ("10.66.", "cpe-berlin-01 cpe-bonn"),
+        ("192.0.2.21", "cpe-berlin-01"),
+        ("192.0.2.21:51820", "cpe-berlin-01"),
+        ("192.0.2.21:1", ""),
+        (str(PublicKey(state_machine.key(101))), "cpe-berlin-01"),
+    ],
+)
+async def test_what_a_peers_page_shows_finds_it(tmp_path: Path, search: str, found: str) -> None:
+    async with serving(tmp_path / "own.sock") as cluster:
+        await cluster.apply(state_machine.enrol("cpe-berlin-01", 1, "10.66.8.1/32"))
+        await cluster.apply(state_machine.register(1, 1, "10.66.8.1/32", at="192.0.2.21", data=101))
+        await cluster.apply(state_machine.enrol("cpe-bonn", 2, "10.66.80.1/32"))
+        peers = await json_of(cluster, "peer", "list", f"--search={search}")
+        assert [peer["name"] for peer in peers] == found.split()

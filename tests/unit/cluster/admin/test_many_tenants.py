@@ -18,7 +18,7 @@ from support.builders.state_machine import ORIGIN, enrol, prefix, set_tenant
 from wgmap.cli.api_client import Client
 from wgmap.identifiers import TenantId
 from wgmap_cluster.admin import metrics
-from wgmap_cluster.admin.api import peers
+from wgmap_cluster.admin.api import peer_search
 from wgmap_cluster.admin.api.fleet import MAX_WARNINGS
 from wgmap_cluster.admin.api.paging import Page
 from wgmap_cluster.admin.http.server import AdminServer
@@ -210,7 +210,7 @@ async def test_a_tenants_invitations_stay_in_the_order_of_their_creation(large: 
 
 
 async def test_an_address_that_all_tenants_use_is_listed_by_pages(large: Cluster) -> None:
-    with patch.object(peers, "ROWS_PER_BATCH", 10):
+    with patch.object(peer_search, "ROWS_PER_BATCH", 10):
         page = await large.api.peers.list_peers(search="10.66.0.2", limit=2)
     assert isinstance(page, Page)
     listed = [(view["name"], view["tenant"]) for view in page.rows]

@@ -267,6 +267,7 @@ async def test_status_reports_an_unreachable_server_as_degraded_with_advice(
     assert status == {
         "health": health,
         "problems": [{"what": "ms3 is unreachable", "fix": health["advice"]}],
+        "server": "ms1",
         "leader": "ms1",
         "engine": "embedded",
         "term": 3,
