@@ -28,6 +28,8 @@ check: setup ## Check format, lint, types and import rules
 	.venv/bin/ruff format --check .
 	.venv/bin/mypy
 	.venv/bin/lint-imports
+	@scripts/setup.sh eslint
+	.venv/eslint/node_modules/.bin/eslint --config .venv/eslint/eslint.config.mjs cluster tests
 format: setup ## Format the code, apply lint fixes and regenerate the reference pages
 	.venv/bin/ruff check --fix .
 	.venv/bin/ruff format .

@@ -32,6 +32,7 @@ declare -A PROGRAMS=(
     [libc6-dev]="" # Other distributions install it with gcc.
     [netbase]="" # Other distributions always have /etc/protocols, which nft reads.
     [nftables]=nft
+    [node-diff]="" # Without it, the web UI merges no policies.
     [node-qrcode-generator]="" # Without it, the web UI shows no QR codes.
     [openssh-client]=ssh
     [procps]=sysctl
@@ -125,7 +126,7 @@ install_lock() { # ENVIRONMENT LOCK
 install_wgmap() { # LOCK [PACKAGE...]
     # pytricia has no wheels, and the lab compiles a library that shifts a program's clock.
     apt_install wireguard-tools iproute2 iputils-ping netbase nftables procps ethtool jq \
-        dnsmasq-base node-qrcode-generator python3-venv python3-dev gcc libc6-dev "${@:2}"
+        dnsmasq-base node-diff node-qrcode-generator python3-venv python3-dev gcc libc6-dev "${@:2}"
     install_lock .venv deploy/requirements-build.lock
     install_lock .venv "$1"
     compile_bytecode .venv common agent cluster chaos
@@ -174,21 +175,21 @@ require_node() {
         command -v npm >/dev/null; then
         return 0
     fi
-    echo "$0: the tests' OpenID Connect provider needs Node.js $NODE_MAJOR or later, with npm" \
+    echo "$0: ESLint and the tests need Node.js $NODE_MAJOR or later, with npm" \
         "(found: $version). Install it from https://nodejs.org, and run your command again." \
         "Under sudo it must be in root's PATH, as /usr/local/bin is." >&2
     exit 1
 }
 
-# The OpenID Connect provider at which the tests sign in.
-install_provider() {
-    local lock=requirements/provider/package-lock.json
-    cmp -s "$lock" .venv/provider/installed.json && return 0
+install_node_packages() { # FOLDER of requirements
+    local lock=requirements/$1/package-lock.json
+    require_node
+    mkdir -p ".venv/$1"
+    cp "requirements/$1"/* ".venv/$1"
+    cmp -s "$lock" ".venv/$1/installed.json" && return 0
     echo "installing: $lock"
-    mkdir -p .venv/provider
-    cp requirements/provider/package.json "$lock" .venv/provider
-    npm ci --prefix .venv/provider --ignore-scripts --no-audit --no-fund --loglevel=error
-    cp "$lock" .venv/provider/installed.json
+    npm ci --prefix ".venv/$1" --ignore-scripts --no-audit --no-fund --loglevel=error
+    cp "$lock" ".venv/$1/installed.json"
 }
 
 # atheris instruments bytecode, and has builds only for Python 3.11 to 3.13. So the fuzzers have
@@ -226,16 +227,18 @@ for profile in "$@"; do
     etcd)
         install_etcd
         ;;
+    eslint)
+        install_node_packages eslint
+        ;;
     bird)
         mask_unless_installed bird
         apt_install bird2
         ;;
     browser)
-        require_node
         # Ubuntu's Chromium is a snap. There the tests of the web UI are skipped, and say so.
         if grep -qx ID=debian /etc/os-release; then apt_install chromium chromium-driver; fi
         unpack .venv/nginx nginx
-        install_provider
+        install_node_packages provider
         ;;
     resolved)
         apt_install dbus-daemon libsystemd-shared

@@ -19,9 +19,9 @@ jobs:
       matrix:
         include:
           # Everything, on the Python of .python-version. The image is Debian 12 with that Python.
-          - {name: python-3.15-part-1, image: "python:3.15-slim-bookworm", node: 26, command: SHARD=1/3 .ci/run}
-          - {name: python-3.15-part-2, image: "python:3.15-slim-bookworm", node: 26, command: SHARD=2/3 .ci/run}
-          - {name: python-3.15-part-3, image: "python:3.15-slim-bookworm", node: 26, command: SHARD=3/3 .ci/run}
+          - {name: python-3.15-part-1, image: "python:3.15-slim-bookworm", command: SHARD=1/3 .ci/run}
+          - {name: python-3.15-part-2, image: "python:3.15-slim-bookworm", command: SHARD=2/3 .ci/run}
+          - {name: python-3.15-part-3, image: "python:3.15-slim-bookworm", command: SHARD=3/3 .ci/run}
           # The quick tests, on each interpreter that the packages run on.
           - {name: python-3.11, image: "debian:12", command: make test PYTHON=/usr/bin/python3}
           - {name: python-3.12, image: "ubuntu:24.04", command: make test PYTHON=/usr/bin/python3}
@@ -34,9 +34,8 @@ jobs:
       # Node.js needs libatomic1.
       - run: apt-get update && apt-get install -y --no-install-recommends ca-certificates git libatomic1 make
       - uses: actions/setup-node@v4
-        if: matrix.node
         with:
-          node-version: ${{ matrix.node }}
+          node-version: 26
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
