@@ -1,6 +1,7 @@
-"""The web UI of a lab shows a dead server, a revocation and a first contact."""
+"""The web UI of a lab shows a dead server, a revocation and a first contact, and its files work."""
 
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -59,6 +60,32 @@ def test_the_ui_shows_a_dead_server_a_revocation_and_a_new_contact(own_lab: Lab)
             window.says(f"{contacts} footer", "top")
             chaos(own_lab.directory, "start-servers", last.name)
             window.says("#health", "healthy")
+
+
+def test_a_file_that_the_browser_has_made_carries_a_tunnel(tmp_path: Path) -> None:
+    options = "--servers=1", "--agents=2", "--group=access=a1", "--devices=1"
+    with running_lab(tmp_path, *options) as lab:
+        phone = lab.devices[0]
+        phone.down()
+        with browser() as window, proxied(lab.file.servers[0].admin_socket) as proxy:
+            window.open(proxy.address)
+            window.go("peers")
+            window.click("#add-device")
+            window.type("#name", "made-here")
+            window.click("#no-dns")  # resolvconf would change this machine
+            window.click("#submit")
+            window.wait_for("#file")
+            phone.entry.file.write_text(window.text("#file"))
+            window.click("#done")
+            phone.up()
+            assert phone.ping(lab.agent("a2").eids[0]) is not None
+            window.click('tr[data-key="made-here,default"]')
+            window.until(lambda: window.click("#inspect") or _measured(window), "it is measured")
+
+
+def _measured(window: Browser) -> bool:
+    window.says("#inspection", "reported it")
+    return " of 20 lost" in window.text("#inspection")
 
 
 def _notifier(lab: Lab) -> ServerEntry | None:

@@ -2,7 +2,6 @@
 
 import re
 from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -12,9 +11,24 @@ from support import qr_codes
 from support.builders.groups import LONG_NETWORKS
 from support.processes.api_server import serving
 from support.processes.browser import Browser, browser, needs_browser
-from support.processes.ui_cluster import UiServer, ui_server
+from support.processes.ui_cluster import ui_server
 from support.processes.ui_proxy import proxied
 from support.processes.ui_server import HOSTILE_TAG, LONG_NAME
+from support.web_ui import (
+    ESCAPE,
+    SEARCH,
+    apply_policy,
+    assert_only_refusals,
+    leave_search,
+    open_berlin,
+    opened,
+    row,
+    search,
+    submit,
+    wait_for_count,
+    wait_for_rows,
+    wait_for_value,
+)
 from wgmap.cli.api_client import Client
 from wgmap.protocol import joining
 from wgmap.wg.keys import PrivateKey
@@ -24,7 +38,17 @@ from wgmap_cluster.state.rows import Role
 
 MANY = 100_000
 REPOSITORY = Path(__file__).parents[2]
-STAFF_VIEWS = ["fleet", "tenants", "peers", "invitations", "rules", "audit", "contacts", "cluster"]
+STAFF_VIEWS = [
+    "fleet",
+    "tenants",
+    "peers",
+    "invitations",
+    "rules",
+    "audit",
+    "contacts",
+    "cluster",
+    "usage",
+]
 # Returns the sizes in bytes of all responses about peers that the page has loaded.
 PEER_RESPONSE_SIZES = """
 return performance.getEntriesByType("resource")
@@ -44,8 +68,6 @@ EVENT_SUBJECTS = """
 return [...document.querySelectorAll(".timeline .detail b")].map((subject) => subject.textContent);
 """
 CLIPBOARD = ["clipboardReadWrite", "clipboardSanitizedWrite"]
-ESCAPE = "\ue00c"
-SEARCH = "input[type=search]"
 INSECURE = "--ignore-certificate-errors"  # The certificate is self-signed.
 CLOSE_PANEL_WHILE_LOADING = """
     const [how, name] = arguments;
@@ -101,84 +123,10 @@ needs_qr_encoder = pytest.mark.skipif(
 )
 
 
-def leave_search(window: Browser) -> None:
-    """Empty the field and leave it, as Esc does."""
-    window.keys(ESCAPE)
-    window.run("document.activeElement.blur()")
-
-
 @pytest.fixture(scope="module")
 def window() -> Iterator[Browser]:
     with browser(1280, 900, INSECURE) as window:
         yield window
-
-
-@contextmanager
-def opened(
-    window: Browser, folder: Path, peers: int, *options: str, refusals: tuple[int, ...] = ()
-) -> Iterator[UiServer]:
-    """Open the web UI, and assert on exit that the console's only errors are these statuses."""
-    socket = folder / "admin.sock"
-    with ui_server(socket, peers) as server, proxied(socket, *options) as proxy:
-        try:
-            window.troubles()
-            window.open(proxy.address)
-            # The page loads past events after it has subscribed, so it misses no later change.
-            window.wait_for(".timeline [data-event]")
-            yield server
-            assert_only_refusals(window, refusals)
-        finally:
-            window.open("about:blank")  # Its polling would log errors in the next test.
-
-
-def assert_only_refusals(window: Browser, statuses: tuple[int, ...]) -> None:
-    """Assert that the browser's console has no errors but answers with these statuses."""
-    expected = [f"status of {status} " for status in statuses]
-    assert not [line for line in window.troubles() if not any(text in line for text in expected)]
-
-
-def search(window: Browser, text: str) -> None:
-    """Type into the empty search field."""
-    window.keys("/")
-    window.wait_for_focus(SEARCH)
-    window.keys(text)
-
-
-def wait_for_count(window: Browser, count: str) -> None:
-    """Wait for exactly this count: "1 peer" is also a part of "11 peers"."""
-    window.until(lambda: window.text("#count") == count, count)
-
-
-def wait_for_value(window: Browser, selector: str, value: str) -> None:
-    """Wait until an input field holds this value."""
-    script = "return document.querySelector(arguments[0]).value"
-    window.until(lambda: window.run(script, selector) == value, f"{selector}: {value}")
-
-
-def row(name: str, tenant: str = "default") -> str:
-    """Return the selector of a peer's row, or of a contact's if ``name`` has two names."""
-    return f'tr[data-key="{name},{tenant}"]'
-
-
-def wait_for_rows(window: Browser, *keys: str) -> None:
-    """Wait until the table has exactly these rows, in this order."""
-    window.until(lambda: tuple(window.attributes("tbody tr", "data-key")) == keys, f"rows {keys}")
-
-
-def submit(window: Browser, title: str) -> None:
-    """Submit the dialog, and close the one with this title that follows."""
-    window.click("#submit")
-    window.says("dialog h1", title)
-    window.click("#done")
-
-
-def open_berlin(window: Browser) -> None:
-    """Find cpe-berlin-01 and open its panel, with the keyboard alone."""
-    window.go("peers")
-    search(window, "berlin")
-    wait_for_count(window, "1 peer")
-    window.keys("\ue015\ue007")  # down to the row, and open it
-    window.says("#panel h1", "cpe-berlin-01")
 
 
 @pytest.mark.drill
@@ -294,7 +242,7 @@ def test_a_thousand_tenants_are_searchable_and_the_url_keeps_the_filters(
         assert window.attribute("#panel time", "title").startswith("2023-11-1")
 
         window.go("audit", search="enrol berlin")  # A thousand rows are newer.
-        wait_for_count(window, "1 change")
+        window.says("#count", "1 change, as of")
 
 
 def add_customer(client: Client, number: int) -> None:
@@ -352,7 +300,7 @@ def test_no_view_or_dialog_loads_all_tenants(window: Browser, tmp_path: Path) ->
         window.go("peers")
         window.click("#add-device")
         window.type("#into", "nobody\ue007")
-        window.says("dialog", "no tenant nobody")
+        window.says("dialog .note", "No tenant nobody")
         window.fill("#into", "customer-7\ue007")
         window.type("#name", "phone\ue007")
         window.says("#file", "Address = 10.66.128.2/32")
@@ -450,9 +398,8 @@ def test_an_edit_does_not_overwrite_a_concurrent_edit(window: Browser, tmp_path:
         server.do("tag cpe-berlin-01 unpaid")
         window.click("#submit")
         window.says("dialog .outcome.bad", "somebody else has changed this peer")
-        window.click("dialog .actions button:first-child")
-        window.says("#panel .facts", "unpaid")
-        window.click("#edit")
+        wait_for_value(window, "#tags", "unpaid")
+        wait_for_value(window, "#name", "cpe-potsdam-01")
         window.fill("#name", "router-office")
         window.click("#submit")
         window.says("dialog .outcome.bad", "taken")
@@ -474,6 +421,7 @@ def test_a_concurrent_change_stops_no_suspension_and_no_revocation_of_the_same_k
         client.change("POST", "/v1/tenants", {"name": "mueller"})
         open_berlin(window)
         window.click("#suspend")
+        window.wait_for("#submit")
         client.change("PATCH", path, {"description": "changed"})
         submit(window, "cpe-berlin-01 is suspended")
         window.wait_for("#resume")
@@ -703,11 +651,6 @@ def test_a_peers_panel_and_its_contacts_map_link_to_each_other(
         window.says("#panel h1", "router-office")
 
 
-def apply_policy(folder: Path, text: str, tenant: str = "default") -> None:
-    """Apply a policy as another operator would."""
-    Client(folder / "admin.sock").change("PUT", f"/v1/policy?tenant={tenant}", {"text": text})
-
-
 def test_a_policy_is_validated_diffed_and_applied_and_its_verdicts_are_explained(
     window: Browser, tmp_path: Path
 ) -> None:
@@ -728,13 +671,14 @@ def test_a_policy_is_validated_diffed_and_applied_and_its_verdicts_are_explained
         window.click("#compare")
         window.says("dialog .facts", "rules addedoffice")
         assert re.search("cpe-berlin-01 → router-office [^→]* keeps tcp/22", window.text("#losses"))
-        window.says("dialog .outcome.warn", "ms2, ms3 did not answer")
+        window.says("dialog", "This first policy denies all that its rules do not allow")
+        window.says("dialog", "ms2, ms3 did not answer")
         apply_policy(tmp_path, "# Nothing is allowed.")
         window.click("#submit")
-        window.says("dialog [role=alert]", "somebody else has changed the policy")
-        window.click("dialog .actions button:first-child")
+        window.says("#editor", "somebody else has changed the policy")
+        window.click("#keep-mine")
         window.click("#compare")
-        window.says("dialog .outcome.warn", "Your text replaces theirs")
+        window.wait_for("#submit")
         server.do("lose ms3")
         window.click("#submit")
         window.says("dialog .outcome.warn", "not yet confirmed by ms3")
@@ -800,15 +744,14 @@ def submit_with_a_forged_value(window: Browser) -> None:
     window.run("window.isValueForged = false")
 
 
-def open_rekey(window: Browser, client: Client) -> None:
-    """Open the dialog for a new key, once the panel shows the device's current revision."""
-    window.says("#panel", f"revision {client.read_etag('/v1/peers/phone1')}")
+def open_rekey(window: Browser) -> None:
     window.click("#rekey")
+    window.wait_for("#submit")
 
 
 def rekey_after_another_change(window: Browser, client: Client) -> None:
     """Check that a device keeps its key if it was changed while the dialog was open."""
-    open_rekey(window, client)
+    open_rekey(window)
     client.change("PATCH", "/v1/peers/phone1", {"description": "lost"})
     window.click("#submit")
     window.says("dialog", "somebody else has changed")
@@ -820,7 +763,7 @@ def rekey_with_a_long_file(window: Browser, client: Client) -> None:
     overlay = [*client.get("/v1/tenants/default")["overlay"], *LONG_NETWORKS]
     client.change("PATCH", "/v1/tenants/default", {"overlay": overlay})
     client.change("PATCH", "/v1/peers/phone1", {"exit": False})
-    open_rekey(window, client)
+    open_rekey(window)
     window.click("#submit")
     window.says("dialog", "too long for a QR code")
     window.says("#file", "PrivateKey = ")
@@ -845,7 +788,7 @@ def test_a_device_gets_a_config_whose_private_key_stays_in_the_browser(
         window.type("#name", "phone1")
         window.click("#exit")
         window.click("#submit")
-        window.says("dialog", "may or may not have been made")
+        window.says("dialog", "This server did not answer, so the change")
         window.click("#submit")
         window.says("#file", "AllowedIPs = 0.0.0.0/0, ::/0")
         saved = tmp_path / "phone1.conf"
@@ -870,7 +813,7 @@ def test_a_device_gets_a_config_whose_private_key_stays_in_the_browser(
         rekey_after_another_change(window, client)
 
         window.run(WITHOUT_X25519)
-        open_rekey(window, client)
+        open_rekey(window)
         window.click("#submit")
         window.says("dialog", "This browser cannot make a WireGuard key")
         window.type("#key", str(PrivateKey.generate().public))
@@ -905,7 +848,7 @@ def test_without_the_qr_encoder_the_dialog_offers_the_file_and_the_next_one_trie
         window.click("#done")
 
         window.click(row("phone1"))
-        open_rekey(window, client)
+        open_rekey(window)
         window.click("#submit")
         window.wait_for("#code")
 
@@ -946,13 +889,13 @@ def test_each_dialog_for_a_devices_file_offers_the_choice_of_dns(
         window.click("#choose-dns")
         window.type("#dns", "dc.example")
         window.click("#submit")
-        window.says("dialog", "dns.0: 'dc.example'")
+        window.says("dialog", "DNS servers: 'dc.example'")
         window.fill("#dns", "10.66.43.9")
         window.click("#submit")
         shows_the_file_of("dns=10.66.43.9")
 
 
-def test_traffic_usage_is_shown_for_a_tenant_and_a_device(window: Browser, tmp_path: Path) -> None:
+def test_traffic_usage_is_shown_for_a_tenant_and_a_month(window: Browser, tmp_path: Path) -> None:
     client = Client(tmp_path / "admin.sock")
     with opened(window, tmp_path, 0) as server:
         group = {"name": "access", "prefixes": ["10.66.128.0/24"], "address": "192.0.2.100"}
@@ -961,18 +904,27 @@ def test_traffic_usage_is_shown_for_a_tenant_and_a_device(window: Browser, tmp_p
         client.change(
             "POST", "/v1/devices", {"name": "d1", "key": str(PrivateKey.generate().public)}
         )
-        server.do("usage d1")
+        server.do("usage")
         window.go("tenants")
         window.click('[data-key="default"]')
         window.says("#usage", "gateway, for devices1.5 KiB in, 3 GiB out")
-        window.says("#billable", "2 KiB in, 3 GiB out")
+        window.says("#billable", "3 GiB")
         assert not re.search("other|5 MiB", window.text("#usage"))
         links = window.attributes("#guide, #usage a", "href")
         pages = [urlsplit(link).path.removeprefix("/wgmap/wgmap/blob/main/") for link in links]
         assert [(REPOSITORY / page).is_file() for page in pages] == [True, True]
+        window.says("#months", "2026-123 GiB")
+        window.go("usage", month="2026-12")
+        window.says("tbody", "default3 GiB")
+        window.devtools(
+            "Browser.setDownloadBehavior", {"behavior": "allow", "downloadPath": str(tmp_path)}
+        )
+        window.click("#save-csv")
+        saved = tmp_path / "usage-2026-12.csv"
+        window.until(lambda: saved.exists() and "2026-12,default," in saved.read_text(), "saved")
         window.go("peers")
         window.click(row("d1"))
-        window.says("#panel", "7 B in, 2 KiB out, as reported by its gateway")
+        window.says("#inspection", "Its gateway did not answer")
 
 
 def test_a_tenant_adds_its_first_devices_on_a_shared_gateway(

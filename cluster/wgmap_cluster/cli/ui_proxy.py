@@ -19,6 +19,7 @@ from pathlib import Path
 import aiohttp
 from aiohttp import web
 
+from wgmap.cli.api_client import REPETITION
 from wgmap.cli.output import echo
 from wgmap.errors import ConfigError
 from wgmap_cluster.admin.api.policies import MAX_BODY_BYTES
@@ -28,7 +29,7 @@ from wgmap_cluster.state.rows import Role
 
 HOST = "127.0.0.1"
 SESSION_PATH = "/session"  # web/api.js posts the code here and receives the token.
-REQUEST_HEADERS = ("Content-Type", "If-Match")
+REQUEST_HEADERS = ("Content-Type", "If-Match", REPETITION)
 RESPONSE_HEADERS = (
     "Content-Type",
     "ETag",
@@ -106,7 +107,7 @@ class Proxy:
                     await response.write(chunk)
                 return response
         except aiohttp.ClientConnectionError:
-            return web.Response(status=503, text="the server does not answer\n")
+            return web.Response(status=502, text="the server does not answer\n")
 
 
 def _has_bearer(request: web.Request, secret: str) -> bool:

@@ -38,7 +38,7 @@ needs_browser = pytest.mark.skipif(
 class Browser:
     """A browser window."""
 
-    def __init__(self, driver: webdriver.Chrome) -> None:
+    def __init__(self, driver: webdriver.Chrome | webdriver.Firefox) -> None:
         self._driver = driver
 
     def open(self, address: str) -> None:
@@ -214,6 +214,21 @@ def browser(width: int = 1280, height: int = 900, *arguments: str) -> Iterator[B
     options.set_capability("goog:loggingPrefs", {"browser": "ALL"})
     service = webdriver.ChromeService(shutil.which("chromedriver"))
     driver = webdriver.Chrome(options, service)
+    try:
+        yield Browser(driver)
+    finally:
+        driver.quit()
+
+
+@contextmanager
+def firefox(downloads: Path) -> Iterator[Browser]:
+    """Run Firefox for the block. It has neither ``devtools`` nor ``troubles``."""
+    options = webdriver.FirefoxOptions()
+    options.add_argument("--headless")
+    options.binary_location = shutil.which("firefox")
+    options.set_preference("browser.download.folderList", 2)  # the next line's
+    options.set_preference("browser.download.dir", str(downloads))
+    driver = webdriver.Firefox(options, webdriver.FirefoxService(shutil.which("geckodriver")))
     try:
         yield Browser(driver)
     finally:

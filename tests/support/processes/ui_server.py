@@ -23,12 +23,12 @@ from support.builders.admin_cluster import Cluster
 from support.builders.tls_api import issue, opening
 from support.fakes.contacts import Responders
 from wgmap.identifiers import DEFAULT_TENANT, PackedPrefix, PeerNumber, TenantId
+from wgmap_cluster.admin.api.bills import parse_month
 from wgmap_cluster.admin.api.history import SAMPLE_S, Sample
-from wgmap_cluster.state.commands import Reading, RecordUsage, Revoke, SetPresence
+from wgmap_cluster.state.commands import CloseMonth, Reading, RecordUsage, Revoke, SetPresence
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import Locator, Mapping, Peer, Presence, Registration, Role, Traffic
 from wgmap_cluster.state.state import State
-from wgmap_cluster.stream.messages import DeviceUsage
 
 FIRST = int(ipaddress.ip_address("10.64.0.0"))
 BY_HAND = ("cpe-berlin-01", "cpe-hamburg-02", "router-office", "backup-vault", "build-farm-7")
@@ -102,13 +102,11 @@ def past(minutes: int = 60) -> list[Sample]:
     return samples
 
 
-async def add_usage(cluster: Cluster, name: str) -> None:
-    """Add traffic accounting bytes to the default tenant, and to one of its devices."""
+async def add_usage(cluster: Cluster) -> None:
+    """Add traffic to the default tenant, in December 2026."""
+    await cluster.apply(CloseMonth(parse_month("2026-12"), 0))
     traffic = Traffic(1536, 3 << 30, 1 << 20, 700, 512, 512, other_in=5 << 20, other_out=5 << 20)
     await cluster.apply(RecordUsage("ms1", (Reading(DEFAULT_TENANT, b"", traffic),)))
-    device = cluster.machine.state.peer(name)
-    assert device is not None
-    cluster.responders.device_usage[device.number] = DeviceUsage(device.spec.group, 7, 2048, 0.0)
 
 
 async def drop(cluster: Cluster, name: str, tenant: int) -> None:
@@ -152,8 +150,8 @@ async def _obey(cluster: Cluster, line: str) -> str:  # noqa: C901  # a case for
             return await issue(
                 cluster, f"{role}-{tenant}", Role[role.upper()], TenantId(int(tenant))
             )
-        case ["usage", device]:
-            await add_usage(cluster, device)
+        case ["usage"]:
+            await add_usage(cluster)
         case ["drop", name, tenant]:
             await drop(cluster, name, int(tenant))
         case ["lose", name]:

@@ -8,9 +8,12 @@ from aiohttp import web
 FOLDER = Path(__file__).parent.parent / "web"
 # From the package node-qrcode-generator. Without it the UI works, but shows no QR codes.
 QR_ENCODER = Path("/usr/share/javascript/qrcode-generator/qrcode.js")
+# From the package node-diff. Without it, two people's policies must be merged by hand.
+DIFF_LIBRARY = Path("/usr/share/nodejs/diff/dist/diff.js")
 FILES = {f"/{file.name}": file for file in FOLDER.iterdir()} | {
     "/": FOLDER / "index.html",
     "/qrcode-generator.js": QR_ENCODER,
+    "/diff.js": DIFF_LIBRARY,
 }
 TYPES = {".html": "text/html", ".css": "text/css", ".js": "text/javascript"}
 # This forbids foreign resources, inline scripts and styles, and framing.

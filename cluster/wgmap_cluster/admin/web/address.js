@@ -33,8 +33,19 @@ export function changed(values) {
   return link(view(), { ...parameters(), ...values });
 }
 
-// Update the URL to match what the page already shows. The view is not redrawn, and the browser's
-// history gets no entry.
+// Update the URL to match what the page already shows. The view is not redrawn, and the browser's history gets no entry.
 export function record(values) {
-  history.replaceState(null, "", changed(values));
+  history.replaceState("peer" in values ? history.state : null, "", changed(values));
+}
+
+// Record the open peer, so that the back button closes its panel. The next peer uses the same entry of the history.
+export function recordPeer(peer) {
+  if (history.state?.isForPanel || get("peer")) record({ peer });
+  else history.pushState({ isForPanel: true }, "", changed({ peer }));
+}
+
+// Return whether two URLs differ only in the open peer.
+export function isSameView(...urls) {
+  const [first, second] = urls.map((url) => new URL(url).hash.replace(/[?&]peer=[^&]*$/, ""));
+  return first === second;
 }

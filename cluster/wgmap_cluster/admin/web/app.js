@@ -5,10 +5,12 @@ import * as api from "./api.js";
 import { Audit } from "./audit.js";
 import * as charts from "./charts.js";
 import * as cluster from "./cluster.js";
+import * as connection from "./connection.js";
 import { Contacts } from "./contacts.js";
 import * as dialogs from "./dialogs.js";
 import { make, update } from "./dom.js";
 import { Fleet } from "./fleet.js";
+import { keepFocus } from "./focus.js";
 import { Invitations } from "./invitations.js";
 import * as panel from "./panel.js";
 import { Peers } from "./peers.js";
@@ -22,6 +24,7 @@ import { Tokens } from "./tokens.js";
 import { Usage } from "./usage.js";
 
 const STATUS_MS = 1000;
+const TENANT_HEARTBEAT_MS = 2000;
 const HISTORY_MS = 5000;
 const REFRESH_MS = 5000; // the polling interval when no events arrive
 const MIN_PAUSE_MS = 400; // between two refreshes, because events come in bursts
@@ -33,7 +36,7 @@ const main = document.getElementById("view");
 const chip = document.getElementById("health");
 const chooser = document.getElementById("chooser");
 const [chosenInput, suggestions] = tenantInput("tenant", { placeholder: "All tenants", "aria-label": "Tenant", onchange: choose });
-const known = { status: undefined, fleet: null, samples: [], events: [] }; // The status is null while the server does not answer.
+const known = { status: undefined, otherServers: [], fleet: null, samples: [], events: [] }; // The status is null while the server does not answer.
 
 // By name, in the order of the navigation. `show` returns a view's elements, `refresh` queries the server again, and
 // `draw` shows what is `known`. A view needs only the first. Its `label` replaces its name in the navigation.
@@ -101,6 +104,8 @@ function render() {
 }
 
 function draw() {
+  connection.draw(known.otherServers);
+  if (connection.isStale()) known.status = null;
   if (known.status !== undefined) {
     const [kind, word] = cluster.health(known.status);
     chip.className = `chip ${kind}`;
@@ -112,7 +117,8 @@ function draw() {
 }
 
 function choose() {
-  const tenant = chosenInput.value.trim();
+  const tenant = chosenInput.value.trim().toLowerCase();
+  chosenInput.value = tenant;
   if (viewName() === "tenants" && tenant) address.go("fleet", { tenant }); // That list always has all tenants.
   else location.hash = address.changed({ tenant, peer: "" });
 }
@@ -153,7 +159,12 @@ async function keepPolling(poll, everyMs) {
 }
 
 async function fetchStatus() {
-  known.status = await api.get("/v1/status").catch(() => null);
+  const wasStale = connection.isStale();
+  const answer = await connection.heartbeat(session.isTenant() ? "/v1/whoami" : "/v1/status");
+  if (answer && wasStale) changed();
+  if (session.isTenant()) return;
+  known.status = answer;
+  if (answer) known.otherServers = answer.servers.map((server) => server.name).filter((name) => name !== answer.server);
 }
 
 // The number of peers in /v1/status includes those of shared gateways, so it would disagree with the other pages.
@@ -245,7 +256,8 @@ function showHeader() {
   if (session.isTenant()) chip.replaceWith(make("span", { class: "chip plain", id: "own-tenant" }, session.chosen()));
 }
 
-function onNavigation() {
+function onNavigation({ oldURL, newURL }) {
+  if (address.isSameView(oldURL, newURL)) return panel.refresh(); // The list keeps its rows and its place.
   render();
   main.focus({ preventScroll: true });
   window.scrollTo(0, 0);
@@ -262,6 +274,8 @@ await startSession();
 await session.refresh();
 views = makeViews();
 showHeader();
+signIn.offerSignOut();
+keepFocus();
 dialogs.onClose(changed); // The stream of events may be down.
 document.addEventListener("keydown", pressed);
 document.addEventListener("visibilitychange", changed);
@@ -269,7 +283,6 @@ window.addEventListener("hashchange", onNavigation);
 render();
 pause(MIN_PAUSE_MS).then(keepRefreshing);
 api.follow(onEvent, onConnection);
-if (!session.isTenant()) {
-  keepPolling(fetchStatus, STATUS_MS);
-  keepPolling(fetchHistory, HISTORY_MS);
-}
+keepPolling(fetchStatus, session.isTenant() ? TENANT_HEARTBEAT_MS : STATUS_MS);
+setInterval(() => connection.isStale() && draw(), STATUS_MS); // A request for the status may hang, or await a sign-in.
+if (!session.isTenant()) keepPolling(fetchHistory, HISTORY_MS);

@@ -6,10 +6,15 @@ import { List, tenantColumn } from "./tables.js";
 
 const ACTIONS = [["", "all actions"], ["enrol", "no enrolments"]]; // An import enrols thousands of peers.
 
+// The search, the command and the servers' journals all have UTC. The tooltip has the browser's time.
+function timeOf({ time }) {
+  return make("time", { datetime: time, title: dateAndTime(time), class: "soft" }, time.slice(0, 19).replace("T", " "));
+}
+
 export class Audit extends List {
   constructor() {
     const columns = [
-      ["Time", (row) => make("time", { datetime: row.time, title: row.time, class: "soft" }, dateAndTime(row.time)), "bare short"],
+      ["Time (UTC)", timeOf, "short"],
       ...tenantColumn(),
       ["By", (row) => make("span", { title: row.address ?? "" }, row.operator)],
       ["Action", (row) => row.action, "bare short"],
@@ -29,8 +34,8 @@ export class Audit extends List {
   }
 
   // A search may read the whole trail, so it is not repeated every few seconds.
-  async refresh() {
-    if (!Object.keys(this.wanted()).length) await super.refresh();
+  isLive() {
+    return !Object.keys(this.wanted()).length && super.isLive();
   }
 
   countText({ next }) {

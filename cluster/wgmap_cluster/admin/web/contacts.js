@@ -50,7 +50,7 @@ export class Contacts {
       ["State", (contact) => chip(...describeState(contact.notifications[0].state)), "bare"],
     ];
     this.table = tableOf(this.columns, this.body);
-    walked(this.input, this.table, this.body);
+    walked(this.input, this.table, this.body, () => this.load());
   }
 
   show() {
@@ -87,10 +87,16 @@ export class Contacts {
       view.contacts = view.contacts.filter((contact) => tenant === null || contact.tenant === tenant);
       if (asked === this.asked) this.display(peer, view);
     } catch (error) {
-      this.caption.textContent = error.message;
+      if (asked === this.asked) this.showFailure(error);
     }
     if (asked !== this.asked) return; // A newer request has superseded this one.
     if (this.picture.isConnected) this.timer = setTimeout(() => this.load(), EVERY_MS);
+  }
+
+  showFailure(error) {
+    this.drawn = "";
+    this.picture.replaceChildren(make("div", { class: "empty" }, error.message));
+    for (const part of [this.count, this.caption, this.body]) part.replaceChildren();
   }
 
   display(peer, view) {

@@ -4,14 +4,17 @@
 // discarded when the dialog closes.
 
 import { change, get, peerPath, tenantPath } from "./api.js";
-import { ask, closed, field, outcome, tell, textInput } from "./dialogs.js";
+import { closed, outcome, tell, tellSecret } from "./dialogs.js";
 import { make, select, splitWords } from "./dom.js";
+import { bodyOf, checkbox, checkField, field, listInput, pair, textInput } from "./fields.js";
+import { ask } from "./forms.js";
 import { qrCode } from "./qr_code.js";
 import * as session from "./session.js";
 import { isInSignedTenant, signingAdvice, unlessSigned } from "./signing.js";
 import { tenantField } from "./tenant_input.js";
 
 const KEEPALIVE_S = 25;
+const SHARED = "shared gateway"; // the choice that leaves it to the servers; no name has a space
 const WORD = /^[\w.:/+=[\]-]+$/; // an address, prefix, name, key or endpoint
 const NO_X25519 =
   "This browser cannot make a WireGuard key, because it lacks X25519 in WebCrypto. Use a current browser or the" +
@@ -53,41 +56,32 @@ function askForDevice(gateways) {
   if (!gateways.length) {
     return tell("Add a device", make("p", {}, "Devices connect through a gateway, and there is none. Choose “Add group”, and give that a gateway's key."));
   }
-  const namesTenant = session.chosen() === null && session.seesSeveral;
-  const choices = gateways.map(({ name, tenant }, index) => [index, (name ?? "shared gateway") + (namesTenant ? ` in ${tenant}` : "")]);
-  const gateway = select({ id: "gateway", required: true }, gateways.length > 1 ? [["", "Choose…"], ...choices] : choices);
+  const [{ tenant }] = gateways;
+  const choices = gateways.map(({ name }) => [name ?? SHARED, name ?? SHARED]);
+  const gateway = select({ id: "gateway", name: "group", required: true }, gateways.length > 1 ? [["", "Choose…"], ...choices] : choices);
   const name = textInput("name", { required: true });
   const description = textInput("description", { placeholder: "Ada's phone", dir: "auto" });
-  const tags = textInput("tags", { placeholder: "owner=ada" });
-  const routes = textInput("routes", { placeholder: "none, or such as 192.168.1.0/24" });
-  const exit = make("input", { id: "exit", type: "checkbox" });
-  const key = keyField();
+  const tags = listInput("tags", { placeholder: "site=berlin" });
+  const routes = listInput("routes", { placeholder: "none" });
+  const exit = checkbox("exit");
+  const key = keyField("key");
   const dns = dnsField();
   ask({
-    title: "Add a device",
+    title: session.seesSeveral ? `Add a device to ${tenant}` : "Add a device",
     parts: [
-      make("div", { class: "pair" }, field("Name", name), field("Gateway", gateway)),
+      pair(field("Name", name), field("Gateway", gateway)),
       field("Description", description),
-      make("div", { class: "pair" }, field("Tags", tags), field("Networks behind it", routes)),
+      field("Tags", tags),
+      field("Networks behind it", routes, "For a router: its LAN, which must be inside the tenant's overlay."),
       key.element,
       ...dns.elements,
-      make("label", { class: "check" }, exit, "Exit: send all of its traffic through the gateway"),
+      checkField("Exit", exit, "send all of its traffic through the gateway"),
     ],
     verb: "Add",
     submit: async () => {
-      const group = gateways[gateway.value];
       const { publicKey, privateKey } = await key.pair();
-      const body = {
-        name: name.value.trim(),
-        description: description.value.trim(),
-        key: publicKey,
-        group: group.name,
-        tenant: group.tenant,
-        tags: splitWords(tags.value),
-        routes: splitWords(routes.value),
-        exit: exit.checked,
-        ...dns.choice(),
-      };
+      const group = gateway.value === SHARED ? null : gateway.value;
+      const body = { ...bodyOf([name, description, tags, routes, exit]), key: publicKey, group, tenant, ...dns.choice() };
       reveal(withOwnFile(await change("POST", "/v1/devices", body), body), privateKey);
     },
   });
@@ -96,10 +90,10 @@ function askForDevice(gateways) {
 // Ask whether to replace a device's key, and call `done` after the change.
 export function rekey(device, done) {
   if (isInSignedTenant(device)) return tell(device.name, signingAdvice("a new key", `wgmap device rekey ${device.name}`));
-  const key = keyField();
+  const key = keyField("device_key");
   const dns = dnsField("as in its last file");
   ask({
-    title: `Replace the key of ${device.name}?`,
+    title: `Replace the key of ${session.fullName(device)}?`,
     parts: [make("p", { class: "soft" }, "Whoever has its present key is cut off. The device keeps its name, addresses and tags, and its file the other values."), key.element, ...dns.elements],
     verb: "Replace",
     isDangerous: true,
@@ -126,7 +120,7 @@ function chooseDnsButton(device) {
   function onclick() {
     const dns = dnsField("as in its last file", "Only for this copy: the choice is not stored.");
     const submit = async () => reveal(await fetchFile(device, dns.choice()), null, chooseDnsButton(device));
-    ask({ title: `DNS in the file of ${device.name}`, parts: dns.elements, verb: "Show", submit });
+    ask({ title: `DNS in the file of ${session.fullName(device)}`, parts: dns.elements, verb: "Show", submit });
   }
 
   return make("div", {}, make("button", { type: "button", id: "choose-dns", onclick }, "Choose DNS"));
@@ -142,8 +136,8 @@ async function fetchFile({ name, tenant }, choice) {
 // Return the fields for the line DNS, and a function that returns the choice as fields of the API: {dns}, {no_dns},
 // or {} for the default. The server validates the addresses.
 function dnsField(byDefault = "the gateway", hint = null) {
-  const input = textInput("dns", { placeholder: `${byDefault}, or such as 192.168.1.10` });
-  const none = make("input", { id: "no-dns", type: "checkbox", onchange: () => (input.disabled = none.checked) });
+  const input = textInput("dns", { placeholder: byDefault });
+  const none = checkbox("no-dns", { onchange: () => (input.disabled = none.checked) });
 
   function choice() {
     if (none.checked) return { no_dns: true };
@@ -153,15 +147,15 @@ function dnsField(byDefault = "the gateway", hint = null) {
 
   const elements = [
     field("DNS servers", input, hint),
-    make("label", { class: "check" }, none, "No DNS: the device keeps its own resolver"),
+    checkField("No DNS", none, "the device keeps its own resolver"),
   ];
   return { elements, choice };
 }
 
 // Return the field for a device's own public key, and a function that returns that key or else a new pair.
 // The new pair is the same in each call, so a request whose response was lost can be retried.
-function keyField() {
-  const input = textInput("key", { class: "mono", placeholder: "made in this browser" });
+function keyField(name) {
+  const input = textInput("key", { name, class: "mono", placeholder: "made in this browser" });
   let generated = null;
   return {
     element: field("Public key", input, "Only if the device has made its own key pair."),
@@ -216,14 +210,14 @@ function reveal({ name, config, warnings, hints }, privateKey, dnsButton = null)
   const download = `${name.slice(0, 15)}.conf`;
   // A data URL would put the private key into the browser's list of downloads.
   const href = URL.createObjectURL(new Blob([file], { type: "application/octet-stream" }));
-  closed().then(() => URL.revokeObjectURL(href));
+  const forget = () => URL.revokeObjectURL(href);
   const link = make("a", { id: "download", download, href }, `Save as ${download}`);
   const notices = [...warnings.map((notice) => outcome("warn", notice)), ...hints.map((hint) => make("p", { class: "soft" }, hint))];
   if (privateKey === null) {
     text.rows = 10;
-    tell(name, ...notices, link, text, make("p", { class: "soft" }, "The file lacks the line PrivateKey, which only the device has."), dnsButton);
+    tell(name, ...notices, link, text, make("p", { class: "soft" }, "The file lacks the line PrivateKey, which only the device has."), dnsButton).then(closed).then(forget);
     return;
   }
   const warning = outcome("warn", "The private key is shown only this once. Whoever has the file or the code can connect.");
-  tell(name, warning, ...notices, qrCode(file), link, text);
+  tellSecret(name, warning, ...notices, qrCode(file), link, text).then(closed).then(forget);
 }

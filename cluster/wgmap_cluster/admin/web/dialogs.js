@@ -1,11 +1,26 @@
-// The modal dialog, and forms in it that make one request.
+// The modal dialog. While it shows a secret or lacks the answer to a change, only its own buttons close it, and the
+// browser asks before it leaves the page.
 
 import { make } from "./dom.js";
 import * as session from "./session.js";
 
 const dialog = document.getElementById("dialog");
-// What a closed dialog showed must not stay in the page: it may be an invitation or a private key.
-dialog.addEventListener("close", () => dialog.open || dialog.replaceChildren());
+const SECRET = "[data-secret]";
+const HELD = `${SECRET}, [aria-busy=true], [data-lost-answer]`;
+
+function isHeld() {
+  return dialog.querySelector(HELD) !== null;
+}
+
+// A browser lets a page refuse "cancel" only once, so Esc is stopped before it, and any other way is undone.
+addEventListener("keydown", (event) => event.key === "Escape" && isHeld() && event.preventDefault());
+dialog.addEventListener("cancel", (event) => isHeld() && event.preventDefault());
+dialog.addEventListener("close", () => {
+  if (dialog.open) return;
+  if (isHeld()) dialog.showModal();
+  else close();
+});
+addEventListener("beforeunload", (event) => isHeld() && event.preventDefault());
 
 export function isOpen() {
   return dialog.open;
@@ -13,20 +28,26 @@ export function isOpen() {
 
 export function close() {
   dialog.close();
+  if (!dialog.hasChildNodes()) return;
+  dialog.replaceChildren(); // It may have an invitation or a private key.
+  dialog.dispatchEvent(new Event("emptied"));
 }
 
 export function onClose(callback) {
-  dialog.addEventListener("close", callback);
+  dialog.addEventListener("emptied", callback);
 }
 
 export function closed() {
-  return new Promise((resolve) => dialog.addEventListener("close", resolve, { once: true }));
+  return new Promise((resolve) => dialog.addEventListener("emptied", resolve, { once: true }));
 }
 
-export function show(...parts) {
+// Replace the dialog's content. If that is a secret, wait until it has been closed.
+export async function show(...parts) {
+  while (dialog.querySelector(SECRET)) await closed();
   dialog.replaceChildren(...parts);
   if (!dialog.open) dialog.showModal();
-  dialog.querySelector("input, textarea, button")?.focus();
+  dialog.scrollTop = 0;
+  dialog.querySelector(":is(input, textarea, button):enabled")?.focus({ preventScroll: true });
 }
 
 export function heading(text) {
@@ -37,13 +58,27 @@ export function actions(...buttons) {
   return make("div", { class: "actions" }, buttons);
 }
 
-// Show a message dialog with only a close button.
+function message(title, parts, isSecret) {
+  const done = make("button", { type: "button", id: "done", onclick: close }, "Done");
+  return show(make("div", { class: "stack", "data-secret": isSecret }, heading(title), parts, actions(done)));
+}
+
+// Show a message with only a close button.
 export function tell(title, ...parts) {
-  show(make("form", { method: "dialog" }, heading(title), parts, actions(make("button", { id: "done" }, "Done"))));
+  return message(title, parts, false);
+}
+
+// Show what cannot be shown a second time.
+export function tellSecret(title, ...parts) {
+  return message(title, parts, true);
 }
 
 export function outcome(kind, text) {
   return make("p", { class: `outcome ${kind}` }, text);
+}
+
+export function warnings(texts) {
+  return texts.map((text) => outcome("warn", text));
 }
 
 // Say which servers have confirmed a change. A tenant is not shown their names.
@@ -52,14 +87,6 @@ export function confirmations({ confirmed, unconfirmed }) {
   if (session.isTenant()) return outcome(kind, unconfirmed.length ? "Not all servers have confirmed it yet." : "All servers have confirmed it.");
   const missing = unconfirmed.length ? `; not yet confirmed by ${unconfirmed.join(", ")}` : "";
   return outcome(kind, `It is confirmed by ${confirmed.join(", ") || "no server"}${missing}.`);
-}
-
-export function field(label, control, hint = null) {
-  return make("label", { class: "field" }, make("span", {}, label), control, hint && make("small", { class: "soft" }, hint));
-}
-
-export function textInput(id, attributes = {}) {
-  return make("input", { id, autocomplete: "off", autocapitalize: "off", spellcheck: "false", ...attributes });
 }
 
 // Return the elements that show a secret, with a button that copies it.
@@ -78,44 +105,4 @@ export function secretText(label, text, rows) {
   }
 
   return [area, make("div", { class: "status" }, make("button", { type: "button", id: "copy", class: "primary", onclick: copy }, "Copy"), result)];
-}
-
-// Show a form. `submit` makes the request, and then closes or replaces the dialog. If it throws, the form stays and
-// shows why. With `confirmation`, the button works only once that text has been typed. `subject` is what the
-// request changes.
-export function ask({ title, parts, verb, submit, isDangerous = false, confirmation = null, subject = "this peer" }) {
-  const button = make("button", { id: "submit", class: isDangerous ? "danger sure" : "primary" }, verb);
-  const cancel = make("button", { type: "button", onclick: close }, "Cancel");
-  const failure = make("div", { role: "alert" });
-  const typed = confirmation === null ? null : textInput("sure", { oninput: () => enable() });
-  let isBusy = false;
-
-  function enable() {
-    cancel.disabled = isBusy; // The request cannot be cancelled once it is sent.
-    button.disabled = isBusy || (typed !== null && typed.value !== confirmation);
-  }
-
-  async function onsubmit(event) {
-    event.preventDefault();
-    isBusy = true;
-    enable();
-    failure.replaceChildren();
-    try {
-      await submit();
-    } catch (error) {
-      failure.replaceChildren(outcome("bad", explain(error, subject)));
-    }
-    isBusy = false;
-    enable();
-  }
-
-  enable();
-  const sure = typed && field("Type the peer's name to confirm", typed);
-  show(make("form", { onsubmit }, heading(title), parts, sure, failure, actions(cancel, button)));
-}
-
-function explain(error, subject) {
-  if (error.status === 412) return `Not done: somebody else has changed ${subject} meanwhile. Cancel, and look at it again.`;
-  if (error.status === 0) return "This server did not answer, so the change may or may not have been made.";
-  return error.message;
 }

@@ -103,10 +103,14 @@ export function ago(seconds) {
   return seconds === null || seconds === undefined ? "never" : `${duration(seconds)} ago`;
 }
 
-// Format a time as 2026-12-28 09:30:00, in the browser's time zone. The locale sv-SE has this
-// format.
+// Format a time as 2026-12-28 09:30:00, in the browser's time zone, which it names. The locale sv-SE has this format.
 export function dateAndTime(time) {
-  return time ? new Date(time).toLocaleString("sv-SE") : "–";
+  return time ? new Date(time).toLocaleString("sv-SE", { timeZoneName: "shortOffset" }) : "–";
+}
+
+// Format a time as 09:30:00, in the browser's time zone.
+export function clockTime(time) {
+  return new Date(time).toLocaleTimeString("sv-SE");
 }
 
 const RELATIVE = new Intl.RelativeTimeFormat("en");

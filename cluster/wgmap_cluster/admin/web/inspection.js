@@ -3,7 +3,7 @@
 
 import { get, peerPath } from "./api.js";
 import { outcome } from "./dialogs.js";
-import { duration, facts, make, mono, size } from "./dom.js";
+import { clockTime, duration, facts, make, mono, size } from "./dom.js";
 
 let sections = 0;
 
@@ -26,7 +26,7 @@ export function inspection(peer) {
 }
 
 function describe(view, isDevice) {
-  const time = new Date().toLocaleTimeString("sv-SE");
+  const time = clockTime(Date.now());
   if (view.reported_by === null) return [make("p", { class: "soft" }, `${isDevice ? "Its gateway" : "Its agent"} did not answer at ${time}.`)];
   const origin = make("p", { class: "soft" }, `As ${view.reported_by} reported it at ${time}.`);
   return [...view.problems.map((text) => outcome("warn", text[0].toUpperCase() + text.slice(1))), facts(isDevice ? deviceFacts(view) : hostFacts(view)), origin];
@@ -39,7 +39,7 @@ function deviceFacts({ connected, endpoint, handshake_age_s: age, bytes_in: rece
     ["last handshake", age === null ? null : `${duration(age)} earlier`],
     ["bytes", `${size(received)} from it, ${size(sent)} to it`],
   ];
-  const delay = ping?.median_ms == null ? "" : `, ${ping.median_ms} ms, at most ${ping.max_ms} ms`;
+  const delay = !ping || ping.median_ms === null ? "" : `, ${ping.median_ms} ms, at most ${ping.max_ms} ms`;
   return ping ? [...pairs, ["ping", `${ping.lost} of ${ping.sent} lost${delay}`]] : pairs;
 }
 

@@ -1,8 +1,10 @@
 // The list of invitations, and the dialogs that make and withdraw one.
 
 import { change, get } from "./api.js";
-import { ask, close, field, outcome, secretText, tell, textInput } from "./dialogs.js";
-import { chip, counted, described, duration, make, mono, select, splitWords, words } from "./dom.js";
+import { outcome, secretText, tellSecret } from "./dialogs.js";
+import { chip, counted, described, duration, make, mono, select, words } from "./dom.js";
+import { bodyOf, checkbox, checkField, field, listInput, numberInput, pair, textInput } from "./fields.js";
+import { ask } from "./forms.js";
 import * as session from "./session.js";
 import { unlessSigned } from "./signing.js";
 import { List, tenantColumn } from "./tables.js";
@@ -47,7 +49,7 @@ export class Invitations extends List {
       if (first.next || this.input.value.trim()) return first;
     }
     const all = await get(`/v1/invitations?${session.query()}`, { signal });
-    const rows = all.filter((row) => this.matches(row.id, row.name, row.description, row.last, ...row.tags)).reverse();
+    const rows = all.filter((row) => this.matches(row.id, row.name, row.tenant, row.description, row.last, row.person, ...row.tags)).reverse();
     rows.sort((a, b) => (b.state === "open") - (a.state === "open"));
     return { rows, total: rows.length, next: null };
   }
@@ -61,35 +63,23 @@ export function inviteButton() {
 
 function invite() {
   const tenant = tenantField();
-  const name = textInput("name", { placeholder: "{host}" });
-  const description = textInput("description", { dir: "auto" });
-  const tags = textInput("tags", { placeholder: "site=berlin" });
-  const prefixes = textInput("prefixes", { placeholder: "from the pool" });
-  const uses = make("input", { id: "uses", type: "number", min: 1, value: 1, required: true });
-  const validity = select({ id: "valid" }, VALIDITIES);
-  const ephemeral = make("input", { id: "ephemeral", type: "checkbox" });
+  const validity = select({ id: "valid", name: "valid_s" }, VALIDITIES);
   ask({
     title: "Invite a host",
     parts: [
       tenant.element,
-      field("Name", name, "{host} stands for its host name, and {n} for the number in its addresses."),
-      field("Description", description),
-      make("div", { class: "pair" }, field("Tags", tags), field("Prefixes", prefixes)),
-      make("div", { class: "pair" }, field("Number of hosts", uses), field("Valid for", validity)),
-      make("label", { class: "check" }, ephemeral, "Ephemeral: delete the peer when its host has been gone for a day"),
+      field("Name", textInput("name", { placeholder: "{host}" }), "{host} stands for its host name, and {n} for the number in its addresses."),
+      field("Description", textInput("description", { dir: "auto" })),
+      pair(field("Tags", listInput("tags", { placeholder: "site=berlin" })), field("Prefixes", listInput("prefixes", { placeholder: "from the pool" }))),
+      pair(field("Number of hosts", numberInput("uses", { value: 1, required: true })), field("Valid for", validity)),
+      checkField("Ephemeral", checkbox("ephemeral"), "delete the peer when its host has been gone for a day"),
+      checkField("Replace", checkbox("replace"), "a new machine takes the place of the host of this name"),
     ],
     verb: "Invite",
-    submit: async () => {
-      const body = {
-        tenant: tenant.value(),
-        name: name.value.trim() || "{host}",
-        description: description.value.trim(),
-        tags: splitWords(tags.value),
-        prefixes: splitWords(prefixes.value),
-        uses: Number(uses.value),
-        valid_s: Number(validity.value),
-        ephemeral: ephemeral.checked,
-      };
+    submit: async (form) => {
+      // An empty field keeps the value of a host that is replaced.
+      const given = bodyOf(form.changed().filter((control) => control.type === "checkbox" || control.value.trim()));
+      const body = { uses: 1, ...given, tenant: tenant.value(), valid_s: Number(validity.value) };
       const created = await change("POST", "/v1/invitations", body);
       reveal(created, `${counted(body.uses, "host")} can join with it, within ${validity.selectedOptions[0].text}.`);
     },
@@ -97,7 +87,7 @@ function invite() {
 }
 
 function reveal({ id, invitation }, terms) {
-  tell(
+  tellSecret(
     `Invitation ${id}`,
     make("p", {}, `${terms} On the host, run `, make("code", {}, "sudo wgmap-agent join"), " and paste this:"),
     ...secretText("The invitation", invitation, 6),
@@ -111,9 +101,6 @@ function withdraw(row) {
     parts: [make("p", { class: "soft" }, `Nobody can join with ${row.id} any more. Hosts that have joined with it stay.`)],
     verb: "Withdraw",
     isDangerous: true,
-    submit: async () => {
-      await change("DELETE", `/v1/invitations/${encodeURIComponent(row.id)}`);
-      close();
-    },
+    submit: () => change("DELETE", `/v1/invitations/${encodeURIComponent(row.id)}`),
   });
 }

@@ -1,7 +1,7 @@
 // The side panel with a peer's details. A peer is given as an object with `name` and `tenant`.
 
 import * as address from "./address.js";
-import { get, peerPath } from "./api.js";
+import { get, groupPath, peerPath } from "./api.js";
 import { rekey, showFile } from "./devices.js";
 import { outcome } from "./dialogs.js";
 import { facts, make, mono, number, update, words } from "./dom.js";
@@ -14,7 +14,7 @@ import * as session from "./session.js";
 import { isInSignedTenant } from "./signing.js";
 
 const panel = document.getElementById("panel");
-let details = null; // the last response about the peer
+let drawn = null; // the parameter of the URL for which the panel was drawn
 let asked = 0; // a request counter; only the latest request's response is shown
 let live = { key: null, element: null }; // the inspection of the open peer, which outlives a refresh
 let opener = null; // the element that gets the focus back
@@ -26,12 +26,13 @@ function shown() {
 }
 
 function record({ name, tenant }) {
-  address.record({ peer: `${tenant}/${name}` });
+  address.recordPeer(`${tenant}/${name}`);
 }
 
 export function close() {
   if (shown() === null) return false; // A panel that is still loading counts as shown, and is cancelled.
   panel.hidden = true;
+  drawn = null;
   live = { key: null, element: null };
   address.record({ peer: "" });
   (opener?.isConnected ? opener : rowOf(opener?.dataset.key))?.focus();
@@ -41,31 +42,33 @@ export function close() {
 export async function open(peer) {
   opener = document.activeElement;
   record(peer);
-  await refresh();
-  if (!panel.hidden) panel.querySelector("button").focus();
+  const loaded = refresh();
+  panel.querySelector("button").focus();
+  await loaded;
 }
 
 export async function refresh() {
   const peer = shown();
   const request = ++asked;
-  panel.hidden ||= peer === null;
+  panel.hidden = peer === null;
+  if (peer === null) drawn = null;
   if (peer === null) return;
+  if (drawn !== address.get("peer")) update(panel, [top(peer.name), make("p", { class: "soft" }, "Loading.")]);
+  drawn = address.get("peer");
   const answer = await fetchDetails(peer).catch((error) => error);
   if (shown() === null || request !== asked) return;
-  details = answer;
   update(panel, answer instanceof Error ? [top(peer.name), outcome("bad", answer.message)] : content(answer));
-  panel.hidden = false;
 }
 
 // Return a peer. A group also has `asGroup`, with its members and its pool.
 async function fetchDetails({ name, tenant }) {
   const peer = await get(peerPath({ name, tenant }));
   if (peer.kind !== "group") return peer;
-  return { ...peer, asGroup: await get(`/v1/groups/${encodeURIComponent(name)}?tenant=${peer.tenant}`) };
+  return { ...peer, asGroup: await get(groupPath(peer)) };
 }
 
 function top(name) {
-  const shut = make("button", { class: "quiet", type: "button", "aria-label": "Close (Esc)", onclick: close }, "✕");
+  const shut = make("button", { id: "close-panel", class: "quiet", type: "button", "aria-label": "Close (Esc)", onclick: close }, "✕");
   return make("div", { class: "top" }, make("h1", {}, name), shut);
 }
 
@@ -138,28 +141,37 @@ function settings(peer) {
   return `revision ${peer.revision}${state ? `, ${state}` : ""}`;
 }
 
-// A button outlives a refresh, so it takes the peer from `details` when it is clicked.
+// Call a function with the open peer as it is now. The panel may still show it as it was before the last change.
+async function withPeer(action) {
+  const wanted = address.get("peer");
+  const peer = await fetchDetails(shown()).catch((error) => error);
+  if (wanted !== address.get("peer")) return;
+  if (peer instanceof Error) return update(panel, [top(shown().name), outcome("bad", peer.message)]);
+  update(panel, content(peer));
+  action(peer);
+}
+
 function buttons(peer) {
-  const button = (id, text, onclick, kind = null) => make("button", { type: "button", id, class: kind, onclick }, text);
-  const step = (action, text, kind) => button(action, text, () => confirm(action, details, action === "delete" ? close : changed), kind);
+  const button = (id, text, action, kind = null) => make("button", { type: "button", id, class: kind, onclick: () => withPeer(action) }, text);
+  const step = (action, text, kind) => button(action, text, (now) => confirm(action, now, action === "delete" ? close : changed), kind);
   const list = [];
   if (session.mayOperate() && !(peer.locked && session.isTenant())) {
     if (!peer.revoked) {
-      list.push(button("edit", "Edit", () => edit(details, changed)));
-      if (peer.kind === "device") list.push(button("rekey", "New key", () => rekey(details, changed)));
+      list.push(button("edit", "Edit", (now) => edit(now, () => fetchDetails(now), changed)));
+      if (peer.kind === "device") list.push(button("rekey", "New key", (now) => rekey(now, changed)));
       list.push(peer.suspended ? step("resume", "Resume") : step("suspend", "Suspend"));
       list.push(step("revoke", "Revoke", "danger"));
     }
     list.push(step("delete", "Delete", "danger"));
   }
-  if (peer.kind === "device" && !peer.revoked) list.push(button("show-file", "File", () => showFile(details)));
-  if (peer.kind === "host" && !session.isTenant() && !peer.revoked) list.push(button("contacts", "Contacts", () => visit("contacts")));
-  list.push(button("history", "History", () => visit("audit")));
+  if (peer.kind === "device" && !peer.revoked) list.push(button("show-file", "File", showFile));
+  if (peer.kind === "host" && !session.isTenant() && !peer.revoked) list.push(button("contacts", "Contacts", (now) => visit("contacts", now)));
+  list.push(button("history", "History", (now) => visit("audit", now)));
   return list;
 }
 
-function visit(view) {
-  address.go(view, { tenant: details.tenant, search: details.name });
+function visit(view, { tenant, name }) {
+  address.go(view, { tenant, search: name });
 }
 
 function changed(peer = null) {

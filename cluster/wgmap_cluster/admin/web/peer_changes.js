@@ -3,9 +3,11 @@
 //
 // The texts follow the table in state/life_cycle.py.
 
-import { change, get, peerPath } from "./api.js";
-import { ask, close, confirmations, field, outcome, tell, textInput } from "./dialogs.js";
-import { facts, make, splitWords, words } from "./dom.js";
+import { change, get, groupPath, peerPath } from "./api.js";
+import { confirmations, outcome, tell, warnings } from "./dialogs.js";
+import { facts, make, words } from "./dom.js";
+import { checkbox, checkField, field, listInput, pair, textInput } from "./fields.js";
+import { ask, askToEdit, DECLINED } from "./forms.js";
 import { effects as cutPairs } from "./policy_changes.js";
 import * as session from "./session.js";
 import { isInSignedTenant, signingAdvice } from "./signing.js";
@@ -64,10 +66,6 @@ const STEPS_OF_KIND = {
   },
 };
 
-function fullName(peer) {
-  return session.seesSeveral ? `${peer.name} in tenant ${peer.tenant}` : peer.name;
-}
-
 // Return what identifies a peer whatever its settings are, or null for a group.
 function identity(peer) {
   return peer.control_key ?? peer.device_key ?? peer.control_address;
@@ -100,71 +98,85 @@ export function confirm(action, peer, done) {
   const texts = (!peer.revoked && STEPS_OF_KIND[peer.kind]?.[action]) || effects(peer);
   const renewal = isFinal && peer.signed ? signingAdvice("ending the certificate afterwards", "wgmap trust renew") : null;
   ask({
-    title: `${verb} ${fullName(peer)}?`,
+    title: `${verb} ${session.fullName(peer)}?`,
     parts: [...texts.map((text) => make("p", { class: "soft" }, text)), renewal],
     verb,
     isDangerous: isFinal,
     confirmation: isFinal ? peer.name : null,
     submit: async () => {
       const answer = await send(action, peer);
-      tell(`${peer.name} is ${past}`, confirmations(answer), ...unconfirmedHosts(answer), ...answer.warnings.map((text) => outcome("warn", text)));
+      tell(`${peer.name} is ${past}`, confirmations(answer), ...unconfirmedHosts(answer), ...warnings(answer.warnings));
       done();
     },
   });
 }
 
-// Offer a peer's settings for editing, and call `done` with the changed peer.
-export function edit(peer, done) {
-  const name = textInput("name", { value: peer.name, required: true });
-  const prefixes = make("textarea", { id: "prefixes", class: "mono", rows: 3, required: true, spellcheck: "false" }, peer.prefixes.join("\n"));
-  const tags = textInput("tags", { value: peer.tags.join(" ") });
-  const description = textInput("description", { value: peer.description, dir: "auto" });
-  const group = textInput("group", { value: peer.group, placeholder: "none" });
+const PREFIX_HINTS = {
+  host: "Its addresses, and the networks that it routes. A host routes only networks that it has offered, unless it joined with --managed-routes.",
+  group: "With a gateway key, its widest network of each family is the pool for devices.",
+  device: "Its addresses, inside its gateway's pools, and the networks behind it. A new address must be written into its file too.",
+};
+const EXIT_HINTS = { host: "it forwards to the Internet", group: "it forwards to the Internet", device: "it may reach the Internet through its gateway" };
+
+// Offer a peer's settings for editing, and call `done` with the changed peer. `load` fetches it again.
+export function edit(peer, load, done) {
+  const disabled = isInSignedTenant(peer);
+  const prefixes = make("textarea", { id: "prefixes", name: "prefixes", "data-list": true, class: "mono", rows: 3, required: true, spellcheck: "false", disabled });
   const offered = peer.offered_routes?.length ? ` It offers ${peer.offered_routes.join(", ")}.` : "";
-  const hints = {
-    host: `Its addresses, and the networks that it routes. A host routes only networks that it has offered, unless it joined with --managed-routes.${offered}`,
-    group: "With a gateway key, its widest network of each family is the pool for devices.",
-    device: "Its addresses, inside its gateway's pools, and the networks behind it. A new address must be written into its file too.",
-  };
-  const isSigned = isInSignedTenant(peer);
-  for (const input of [name, prefixes, group]) input.disabled = isSigned;
+  const ofGroup = [
+    field("Floating address", textInput("address", { placeholder: "none" })),
+    field("Gateway's public key", textInput("gateway-key", { class: "mono", placeholder: "none", disabled }), "With another key, all its devices need new files."),
+  ];
   const command = `wgmap ${peer.kind === "group" ? "group" : "peer"} set ${peer.name}`;
-  ask({
-    title: `Edit ${fullName(peer)}`,
+  askToEdit({
+    title: `Edit ${session.fullName(peer)}`,
     parts: [
-      isSigned ? signingAdvice("a new name, prefix, group or fence", command) : null,
-      make("div", { class: "pair" }, field("Name", name), peer.kind === "host" ? field("Member of the group", group) : null),
-      field("Description", description),
-      field("Prefixes", prefixes, hints[peer.kind]),
-      field("Tags", tags, "WORD or KEY=VALUE, with spaces between them."),
+      disabled ? signingAdvice("a new name, prefix, group or fence", command) : null,
+      pair(field("Name", textInput("name", { required: true, disabled })), peer.kind === "host" ? field("Member of the group", textInput("group", { placeholder: "none", disabled })) : null),
+      field("Description", textInput("description", { dir: "auto" })),
+      field("Prefixes", prefixes, PREFIX_HINTS[peer.kind] + offered),
+      field("Tags", listInput("tags"), "WORD or KEY=VALUE, with spaces between them."),
+      ...(peer.kind === "group" ? ofGroup : []),
+      checkField("Exit", checkbox("exit", { disabled }), EXIT_HINTS[peer.kind]),
     ],
-    verb: "Save",
-    submit: async () => {
-      const body = { name: name.value.trim(), description: description.value.trim(), prefixes: splitWords(prefixes.value), tags: splitWords(tags.value) };
-      if (peer.kind === "host") body.group = group.value.trim();
-      const diff = await change("POST", peerPath(peer, "/diff"), { tags: body.tags });
-      const mayCut = diff.loss_count || diff.warnings.length || diff.unreachable_servers.length || diff.devices.total > diff.devices.examined;
-      if (mayCut) confirmTags(peer, diff, () => save(peer, body, done));
-      else await save(peer, body, done);
+    row: peer,
+    valuesOf: (row) => row.asGroup ?? row,
+    load: () => loadSame(peer, load),
+    save: async (changes, row, form) => {
+      if (changes.tags && !(await confirmTags(row, changes.tags, form))) return DECLINED;
+      const answer = await patch(row, changes, form);
+      const saved = answer.peer ?? answer;
+      if (answer.warnings.length) tell(`${saved.name} is saved`, ...warnings(answer.warnings));
+      done(saved);
     },
   });
 }
 
-function confirmTags(peer, diff, submit) {
-  ask({
-    title: `Change the tags of ${fullName(peer)}?`,
-    parts: [facts([["added", words(diff.added, "tag")], ["removed", words(diff.removed, "tag")]]), ...cutPairs(diff)],
-    verb: "Save",
-    isDangerous: true,
-    submit,
-  });
+// Fetch a peer again, unless its name has passed to another key.
+async function loadSame(peer, load) {
+  const fresh = await load();
+  if (identity(fresh) !== identity(peer)) throw new Error(`Not saved: the name ${peer.name} belongs to another key now. Cancel, and look at it again.`);
+  return fresh;
 }
 
-async function save(peer, body, done) {
-  const answer = await change("PATCH", peerPath(peer), body, peer.revision);
-  if (answer.warnings.length) tell(`${answer.peer.name} is saved`, ...answer.warnings.map((text) => outcome("warn", text)));
-  else close();
-  done(answer.peer);
+// Change a peer. After a lost answer it may have its new name already.
+async function patch(peer, changes, form) {
+  const sendTo = (name) => change("PATCH", (peer.asGroup ? groupPath : peerPath)({ ...peer, name }), changes, peer.revision);
+  try {
+    return await sendTo(peer.name);
+  } catch (error) {
+    if (error.status !== 404 || !changes.name || !form.hasLostAnswer) throw error;
+    return sendTo(changes.name);
+  }
+}
+
+// Return whether a peer is to get these tags. It asks only if they may cut connections.
+async function confirmTags(peer, tags, form) {
+  const diff = await change("POST", peerPath(peer, "/diff"), { tags });
+  const mayCut = diff.loss_count || diff.warnings.length || diff.unreachable_servers.length || diff.devices.total > diff.devices.examined;
+  if (!mayCut || diff.revision !== peer.revision) return true; // The change of an outdated peer is refused anyway.
+  const parts = [facts([["added", words(diff.added, "tag")], ["removed", words(diff.removed, "tag")]]), ...cutPairs(diff)];
+  return form.confirm({ title: `Change the tags of ${session.fullName(peer)}?`, parts, verb: "Save" });
 }
 
 function unconfirmedHosts({ name, unconfirmed_hosts: hosts = [] }) {

@@ -2,8 +2,8 @@
 
 import { page } from "./api.js";
 import { addDeviceButton } from "./devices.js";
-import { textInput } from "./dialogs.js";
 import { counted, described, mono, number, relativeTime, select, splitWords, words } from "./dom.js";
+import { textInput } from "./fields.js";
 import { addGroupButton } from "./groups.js";
 import { inviteButton } from "./invitations.js";
 import { STATUS_LABELS, statusChip } from "./peer_status.js";

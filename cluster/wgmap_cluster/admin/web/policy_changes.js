@@ -2,27 +2,29 @@
 // If-Match.
 
 import { change } from "./api.js";
-import { ask, confirmations, outcome, tell } from "./dialogs.js";
+import { confirmations, outcome, tell } from "./dialogs.js";
 import { counted, facts, make, number, words } from "./dom.js";
+import { ask } from "./forms.js";
 import * as session from "./session.js";
 
 const MAX_SHOWN = 50; // pairs, and rules of each kind
 
-// Show `diff`, the response of /v1/policy/diff for `text`, and call `done` once that text is in
-// force.
-// `isOvertaken` says that the policy has changed since the text was copied from it.
-export function confirmApply(text, diff, isOvertaken, done) {
-  const overtaken = "Somebody else has changed the policy since you began to edit. Your text replaces theirs.";
+// Show `diff`, the response of /v1/policy/diff for `text`. `done` is called with whether that text is in force: it is
+// not if somebody else has applied another meanwhile.
+export function confirmApply(text, diff, isFirst, done) {
+  const denial = diff.rules.added.length ? "all that its rules do not allow" : "everything, because it has no rule";
   ask({
     title: `Apply this policy to ${diff.tenant}?`,
-    parts: [ruleChanges(diff.rules), isOvertaken ? outcome("warn", overtaken) : null, ...effects(diff)],
+    parts: [isFirst ? outcome("warn", `Until now every peer reaches every other. This first policy denies ${denial}.`) : null, ruleChanges(diff.rules, isFirst), ...effects(diff)],
     verb: "Apply",
     isDangerous: diff.loss_count > 0,
     subject: "the policy",
     submit: async () => {
-      const answer = await change("PUT", `/v1/policy?tenant=${diff.tenant}`, { text }, diff.etag);
-      await done();
-      tell("The policy is in force", confirmations(answer));
+      const answer = await change("PUT", `/v1/policy?tenant=${diff.tenant}`, { text }, diff.etag).catch((error) => {
+        if (error.status !== 412) throw error;
+      });
+      await done(answer !== undefined);
+      if (answer) tell("The policy is in force", confirmations(answer));
     },
   });
 }
@@ -44,9 +46,9 @@ export function confirmRemove({ tenant, etag }, done) {
   });
 }
 
-function ruleChanges(rules) {
+function ruleChanges(rules, isFirst) {
   const kinds = Object.entries(rules).filter(([, names]) => names.length);
-  if (!kinds.length) return make("p", { class: "soft" }, "No rule changes.");
+  if (!kinds.length) return isFirst ? null : make("p", { class: "soft" }, "No rule changes.");
   return facts(kinds.map(([kind, names]) => [`rules ${kind}`, words(names, "tag", MAX_SHOWN)]));
 }
 

@@ -1,9 +1,9 @@
 // The QR code of a device's file. It holds the private key, so it is encoded in the browser.
 //
-// The encoder is the distribution's package node-qrcode-generator. It is a classic script that
-// defines the global `qrcode`, and a machine on which pip has installed wgmap may not have it.
+// The encoder is the distribution's package node-qrcode-generator.
 
 import { draw, make } from "./dom.js";
+import { loadLibrary } from "./libraries.js";
 
 const QUIET_ZONE = 4; // modules around a QR code (ISO/IEC 18004)
 const SMALLEST_VERSION = 0; // lets the encoder choose the size
@@ -14,14 +14,8 @@ const MAX_BYTES = 2953; // the capacity of the largest QR code, at that level of
 export function qrCode(text) {
   if (text.length > MAX_BYTES) return make("p", {}, "The file is too long for a QR code, so save it.");
   const placeholder = make("p", { class: "soft" }, "Loading the QR code.");
-  loadEncoder().then(() => placeholder.replaceWith(globalThis.qrcode ? drawCode(text) : withoutEncoder()));
+  loadLibrary("qrcode-generator.js", "qrcode").then((encoder) => placeholder.replaceWith(encoder ? drawCode(encoder, text) : withoutEncoder()));
   return placeholder;
-}
-
-// Resolve when the encoder has loaded or has failed to. After a failure, the next call tries again.
-async function loadEncoder() {
-  if (globalThis.qrcode) return;
-  await new Promise((resolve) => document.head.append(make("script", { src: "qrcode-generator.js", onload: resolve, onerror: resolve })));
 }
 
 function withoutEncoder() {
@@ -36,8 +30,8 @@ function withoutEncoder() {
   );
 }
 
-function drawCode(text) {
-  const code = globalThis.qrcode(SMALLEST_VERSION, ERROR_CORRECTION);
+function drawCode(encoder, text) {
+  const code = encoder(SMALLEST_VERSION, ERROR_CORRECTION);
   code.addData(text);
   code.make();
   const modules = code.getModuleCount();

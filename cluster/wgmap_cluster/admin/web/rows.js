@@ -30,13 +30,23 @@ function updateCells(old, row) {
   });
 }
 
-// Move the focus from the search field into the table, and between rows with j, k and the arrow
-// keys.
-export function walked(input, table, body) {
-  input.addEventListener("keydown", (event) => {
+// Move the focus from the search field into the table, and between rows with j, k and the arrow keys. `settled` resolves
+// when the rows are those of the typed text. An Enter that comes before that is meant for the first of those.
+export function walked(input, table, body, settled) {
+  let waiting = null;
+  input.addEventListener("keydown", async (event) => {
     if (event.key !== "ArrowDown" && event.key !== "Enter") return;
     event.preventDefault();
+    if (waiting) {
+      waiting.opens ||= event.key === "Enter";
+      return;
+    }
+    const keys = (waiting = { text: input.value, opens: false });
+    await settled();
+    waiting = null;
+    if (input.value !== keys.text || document.activeElement !== input) return;
     body.firstElementChild?.focus();
+    if (keys.opens) body.firstElementChild?.click();
   });
   table.addEventListener("keydown", (event) => {
     const step = { ArrowDown: 1, j: 1, ArrowUp: -1, k: -1 }[event.key];

@@ -45,6 +45,11 @@ export function chosenOrOnly() {
   return chosen() ?? (seesSeveral ? null : DEFAULT_TENANT);
 }
 
+// Return a peer's name, with its tenant if the caller sees several. A dialog's title also names its draft.
+export function fullName(peer) {
+  return seesSeveral ? `${peer.name} in tenant ${peer.tenant}` : peer.name;
+}
+
 // Return whether the views show the rows of a tenant.
 export function includes(tenant) {
   return chosen() === null || tenant === chosen();

@@ -28,7 +28,10 @@ export async function start(hasData) {
   api.beforeRequests(() => (renewing ??= renewIfDue().finally(() => (renewing = null))));
   const answer = new URLSearchParams(location.search);
   if (answer.has("state")) await complete(answer).catch((error) => (failure = error.message));
-  if (stored(RENEWAL_KEY)) document.querySelector("header").append(make("button", { id: "sign-out", class: "quiet", type: "button", onclick: signOut }, "Sign out"));
+}
+
+export function offerSignOut() {
+  document.querySelector("header").append(make("button", { id: "sign-out", class: "quiet", type: "button", onclick: signOut }, "Sign out"));
 }
 
 async function signOut() {
@@ -51,14 +54,14 @@ async function revoke({ settings, token }) {
 // ------------------------------------------------------------------------------------ dialog
 
 // Ask for a sign-in, or for a new link. The promise is resolved when the dialog closes.
-function ask(needsLink, refusal, hasData) {
+async function ask(needsLink, refusal, hasData) {
   if (needsLink) {
-    dialogs.show(dialogs.heading("This link is no longer valid"), make("p", { class: "soft" }, "A link works once, for one tab. Get a new one with: wgmap ui"));
+    await dialogs.show(dialogs.heading("This link is no longer valid"), make("p", { class: "soft" }, "A link works once, for one tab, until you sign out. Get a new one with: wgmap ui"));
     return dialogs.closed();
   }
   const form = tokenForm(hasData);
   form.prepend(dialogs.heading("Sign in"), ...complaints(refusal));
-  dialogs.show(form);
+  await dialogs.show(form);
   offerProvider(form);
   return dialogs.closed();
 }
@@ -81,13 +84,13 @@ function tokenForm(hasData) {
     dialogs.close();
     if (hasData()) location.reload(); // The new token may be another tenant's, so nothing of this page may stay.
   };
-  const hint = make("p", { class: "soft" }, "Enter an API token; only this tab stores it. Create one with: wgmap token create");
+  const hint = make("p", { class: "soft" }, "Enter the API token that the operator has given you. Only this tab stores it.");
   return make("form", { onsubmit }, hint, input, dialogs.actions(make("button", { class: "primary" }, "Use the token")));
 }
 
 // Put the provider's button above the token's field, which must work without waiting for the provider.
 async function offerProvider(form) {
-  const response = await fetch("./sign-in").catch(() => null);
+  const response = await fetch("./sign-in", { signal: AbortSignal.timeout(TIMEOUT_MS) }).catch(() => null);
   const settings = await response?.json().catch(() => null);
   if (!settings) return;
   const hint = form.querySelector(".soft");

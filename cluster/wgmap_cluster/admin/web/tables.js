@@ -2,7 +2,7 @@
 
 import * as address from "./address.js";
 import { page } from "./api.js";
-import { column, counted, make } from "./dom.js";
+import { clockTime, column, counted, make } from "./dom.js";
 import { redraw, walked } from "./rows.js";
 import * as session from "./session.js";
 
@@ -22,7 +22,12 @@ export function tableOf(columns, body) {
 // Make a row. With `open`, it can be chosen by mouse and keyboard.
 export function tableRow(columns, row, key, open = null) {
   const cells = columns.map(([heading, cell, kind]) => make("td", { "data-label": heading, class: kind }, cell(row)));
-  const choosable = open && { tabindex: 0, onclick: open, onkeydown: (event) => event.key === "Enter" && open() };
+  const onkeydown = (event) => {
+    if (event.key !== "Enter") return;
+    event.preventDefault(); // Otherwise the key would also press the button that gets the focus.
+    open();
+  };
+  const choosable = open && { tabindex: 0, onclick: open, onkeydown };
   return make("tr", { "data-key": key, ...choosable }, cells);
 }
 
@@ -38,7 +43,9 @@ export class List {
     this.open = open;
     this.next = null;
     this.request = null;
-    this.timer = null;
+    this.timer = null; // set while a changed search awaits its request
+    this.loading = null; // the last call of `load`
+    this.loadedAt = 0;
     this.input = make("input", {
       type: "search",
       placeholder: hint,
@@ -58,7 +65,7 @@ export class List {
     this.count = make("span", { class: "soft", role: "status", id: "count" });
     this.body = make("tbody");
     this.table = tableOf(columns, this.body);
-    walked(this.input, this.table, this.body);
+    walked(this.input, this.table, this.body, () => this.settled());
     this.foot = make("div");
     this.watcher = new IntersectionObserver((seen) => seen.some((entry) => entry.isIntersecting) && this.more());
   }
@@ -91,23 +98,38 @@ export class List {
     this.timer = setTimeout(() => this.load(), WAIT_MS);
   }
 
+  // Resolve when the rows are those of the search and the filters.
+  async settled() {
+    if (this.timer !== null) this.load();
+    for (let awaited; awaited !== this.loading; ) await (awaited = this.loading);
+  }
+
   // Return { rows, total, next } as `api.page` does.
   fetchRows(limit, signal) {
     return page(this.path(limit), { signal });
   }
 
   // Load the first rows. The old ones stay visible until the response arrives.
-  async load(limit = PAGE_SIZE) {
-    const loaded = await this.ask((signal) => this.fetchRows(limit, signal));
-    if (!loaded) return;
-    redraw(this.body, loaded.rows.map((row) => this.row(row)));
-    this.summarize(loaded);
+  load(limit = PAGE_SIZE) {
+    clearTimeout(this.timer);
+    this.timer = null;
+    this.loading = this.ask((signal) => this.fetchRows(limit, signal)).then((loaded) => {
+      if (!loaded) return;
+      this.loadedAt = Date.now();
+      redraw(this.body, loaded.rows.map((row) => this.row(row)));
+      this.summarize(loaded);
+    });
+    return this.loading;
+  }
+
+  // Return whether the rows are cheap enough to be loaded again every few seconds.
+  isLive() {
+    return this.body.children.length <= MAX_PAGE_SIZE;
   }
 
   // Load as many rows as are shown, so that the scroll position stays.
   async refresh() {
-    const shown = this.body.children.length;
-    if (!this.request && shown <= MAX_PAGE_SIZE) await this.load(Math.max(shown, PAGE_SIZE));
+    if (!this.request && (this.isLive() || !this.loadedAt)) await this.load(Math.max(this.body.children.length, PAGE_SIZE));
   }
 
   async more() {
@@ -128,6 +150,7 @@ export class List {
     this.request = null;
     if (!(answer instanceof Error)) return answer;
     this.next = null;
+    this.loadedAt = 0;
     this.body.replaceChildren(); // The old rows would be mistaken for the response.
     this.count.replaceChildren();
     this.foot.replaceChildren(make("div", { class: "empty" }, answer.message));
@@ -143,7 +166,7 @@ export class List {
   summarize(loaded) {
     const { next } = loaded;
     this.next = next;
-    this.count.textContent = this.countText(loaded);
+    this.count.textContent = this.countText(loaded) + (this.isLive() ? "" : `, as of ${clockTime(this.loadedAt)}`);
     this.watcher.disconnect();
     this.foot.replaceChildren();
     if (!this.body.children.length && !next) this.foot.append(make("div", { class: "empty" }, `No ${this.noun}s to show.`));
@@ -157,8 +180,9 @@ export class List {
     return tableRow(this.columns, row, this.key(row), this.open && (() => this.open(row)));
   }
 
-  // Return whether one of these texts has the search text, for a list that was loaded whole.
+  // Return whether these texts have all words of the search, for a list that was loaded whole.
   matches(...texts) {
-    return texts.join(" ").toLowerCase().includes(this.input.value.trim().toLowerCase());
+    const whole = texts.join(" ").toLowerCase();
+    return this.input.value.toLowerCase().split(/\s+/).every((word) => whole.includes(word));
   }
 }

@@ -1,8 +1,8 @@
 // A field for a tenant's name. A menu of a thousand would be useless, so the server suggests names as one types.
 
 import { get } from "./api.js";
-import { field, textInput } from "./dialogs.js";
 import { make, options, update } from "./dom.js";
+import { field, textInput } from "./fields.js";
 import * as session from "./session.js";
 
 const MAX_SUGGESTIONS = 20;
@@ -11,7 +11,7 @@ const WAIT_MS = 200; // the debounce delay between the last keystroke and the qu
 // Return the input element, and the list of suggestions that must be put beside it.
 export function tenantInput(id, attributes) {
   const list = make("datalist", { id: `${id}-names` });
-  const input = textInput(id, { list: list.id, maxlength: 63, onfocus: suggest, oninput: soon, ...attributes });
+  const input = textInput(id, { name: "tenant", list: list.id, maxlength: 63, onfocus: suggest, oninput: soon, ...attributes });
   let timer = null;
 
   function soon() {
@@ -33,5 +33,5 @@ export function tenantInput(id, attributes) {
 export function tenantField() {
   if (!session.seesSeveral) return { element: null, value: session.chosen };
   const [input, list] = tenantInput("into", { required: true, value: session.chosen() });
-  return { element: field("Tenant", [input, list]), value: () => input.value.trim() };
+  return { element: field("Tenant", [input, list]), value: () => input.value.trim().toLowerCase() };
 }

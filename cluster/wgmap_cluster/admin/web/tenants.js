@@ -2,8 +2,10 @@
 
 import * as address from "./address.js";
 import { change, get, tenantPath } from "./api.js";
-import { ask, close, confirmations, field, outcome, tell, textInput } from "./dialogs.js";
-import { chip, described, facts, make, number, select, splitWords, words } from "./dom.js";
+import { confirmations, outcome, tell, warnings } from "./dialogs.js";
+import { chip, counted, described, facts, make, number, select, words } from "./dom.js";
+import { bodyOf, field, listInput, numberInput, pair, textInput } from "./fields.js";
+import { ask, askToEdit } from "./forms.js";
 import * as session from "./session.js";
 import { signingAdvice } from "./signing.js";
 import { List } from "./tables.js";
@@ -63,8 +65,7 @@ export function tenantFacts(row) {
   if (row.handoff) pairs.push(["hand-off", handoff(row.handoff)]);
   if (row.signed) pairs.push(["signed", row.unsigned_peers ? `yes, but not ${number(row.unsigned_peers)} of its peers` : "yes"]);
   const notice = outcome("warn", "The cluster's operator has suspended this tenant. Its peers reach nobody, and its tokens can only read.");
-  // With the ETag in it, the card is replaced after each change, and so are the buttons that remember `row`.
-  const card = make("div", { class: "card stack", "data-etag": row.etag }, facts(pairs), buttons(row));
+  const card = make("div", { class: "card stack", "data-tenant": row.name }, facts(pairs), buttons(row));
   return [make("h2", {}, "Tenant"), make("div", { class: "notices" }, row.suspended ? notice : null), card];
 }
 
@@ -76,10 +77,15 @@ function handoff({ routes, unapproved, unoffered, internet }) {
   return make("div", { id: "handoff" }, working.length ? words(working, "mono") : null, ...faults.map((text) => chip(text, "warn")));
 }
 
+// Call a function with a tenant as it is now. Its card may still show it as it was before the last change.
+function withTenant(name, action) {
+  fetchTenant(name).then(action, (error) => tell(name, outcome("bad", error.message)));
+}
+
 function buttons(row) {
   if (session.isTenant() || !session.mayOperate()) return null;
-  const editing = make("button", { type: "button", id: "edit-tenant", onclick: () => edit(row) }, "Edit");
-  const suspension = make("button", { type: "button", id: "suspend-tenant", onclick: () => suspendOrResume(row) }, row.suspended ? "Resume" : "Suspend");
+  const editing = make("button", { type: "button", id: "edit-tenant", onclick: () => withTenant(row.name, edit) }, "Edit");
+  const suspension = make("button", { type: "button", id: "suspend-tenant", onclick: () => withTenant(row.name, (now) => suspendOrResume(now, row.suspended)) }, row.suspended ? "Resume" : "Suspend");
   return make("div", { class: "status" }, session.isAdmin() ? editing : null, row.name === session.DEFAULT_TENANT ? null : suspension);
 }
 
@@ -95,60 +101,60 @@ function freeAddresses(row) {
   return row.pool_free > 1e9 ? "over a billion" : `${number(row.pool_free)} of ${number(row.pool_size)}`;
 }
 
-// Return the fields for a tenant's settings, and a function that reads them.
-function settingsFields(row = {}) {
-  const description = textInput("description", { value: row.description, dir: "auto" });
-  const pool = textInput("pool", { value: row.pool?.join(" "), placeholder: "the whole overlay" });
-  const limit = make("input", { id: "max-peers", type: "number", min: 1, value: row.max_peers, placeholder: "the default" });
-  return {
-    parts: [field("Description", description, "The tenant can read it too."), make("div", { class: "pair" }, field("Address pool", pool), field("Peer quota", limit))],
-    values: () => ({ description: description.value.trim(), pool: splitWords(pool.value), max_peers: Number(limit.value) }),
-  };
+// Return the fields for a tenant's settings. An empty one selects the default.
+function settingsFields() {
+  const quota = (label, id) => field(label, numberInput(id, { placeholder: "the default" }));
+  return [
+    field("Description", textInput("description", { dir: "auto" }), "The tenant can read it too."),
+    field("Overlay", listInput("overlay", { placeholder: "the cluster's" }), "All networks that its peers can have, with the LANs of its sites."),
+    pair(field("Address pool", listInput("pool", { placeholder: "the whole overlay" })), quota("Peer quota", "max-peers")),
+    pair(quota("Mapping quota", "max-mappings"), quota("Memory quota, in bytes", "max-bytes")),
+  ];
 }
 
 function add() {
-  const name = textInput("name", { required: true });
-  const settings = settingsFields();
   ask({
     title: "Add a tenant",
-    parts: [field("Name", name, "Lower-case letters, digits and hyphens."), ...settings.parts],
+    parts: [field("Name", textInput("name", { required: true }), "Lower-case letters, digits and hyphens."), ...settingsFields()],
     verb: "Add",
-    submit: async () => {
-      const added = await change("POST", "/v1/tenants", { name: name.value.trim(), ...settings.values() });
+    submit: async (form) => {
+      const added = await change("POST", "/v1/tenants", bodyOf(form.changed()));
       await session.refresh();
-      close();
       visit(added);
     },
   });
 }
 
-function edit(row) {
-  const settings = settingsFields(row);
-  ask({
-    title: `Edit ${row.name}`,
-    parts: [...settings.parts, row.signed ? signingAdvice("using a new pool", "wgmap trust init") : null],
-    verb: "Save",
+function edit(tenant) {
+  askToEdit({
+    title: `Edit ${tenant.name}`,
+    parts: [...settingsFields(), tenant.signed ? signingAdvice("using a new overlay or pool", "wgmap trust init") : null],
     subject: "this tenant",
-    submit: async () => {
-      await change("PATCH", tenantPath(row.name), settings.values(), row.etag);
-      close();
+    row: tenant,
+    valuesOf: (row) => row,
+    load: () => fetchTenant(tenant.name),
+    save: async (changes, row) => {
+      const saved = await change("PATCH", tenantPath(row.name), changes, row.etag);
+      const outdated = saved.outdated_devices ? [`The files of ${counted(saved.outdated_devices, "device")} lack the new overlay. Their keys stay.`] : [];
+      if (outdated.length || saved.warnings.length) tell(`${row.name} is saved`, ...warnings([...saved.warnings, ...outdated]));
     },
   });
 }
 
-function suspendOrResume(row) {
-  const verb = row.suspended ? "Resume" : "Suspend";
-  const effect = row.suspended ? "Its peers can connect again, except those that are suspended themselves." : "All of its peers are cut off, and its tokens can only read, until you resume it.";
+// `resumes` is what the button said, which somebody else may have done meanwhile.
+function suspendOrResume(row, resumes) {
+  const verb = resumes ? "Resume" : "Suspend";
+  const effect = resumes ? "Its peers can connect again, except those that are suspended themselves." : "All of its peers are cut off, and its tokens can only read, until you resume it.";
   ask({
     title: `${verb} ${row.name}?`,
     parts: [make("p", { class: "soft" }, effect)],
     verb,
-    isDangerous: !row.suspended,
+    isDangerous: !resumes,
     subject: "this tenant",
     submit: async () => {
       // A suspension has no condition, so that nobody's change can delay it.
-      const answer = await change("POST", `${tenantPath(row.name)}/${verb.toLowerCase()}`, {}, row.suspended ? row.etag : null);
-      tell(`${row.name} is ${row.suspended ? "resumed" : "suspended"}`, confirmations(answer));
+      const answer = await change("POST", `${tenantPath(row.name)}/${verb.toLowerCase()}`, {}, resumes ? row.etag : null);
+      tell(`${row.name} is ${resumes ? "resumed" : "suspended"}`, confirmations(answer));
     },
   });
 }

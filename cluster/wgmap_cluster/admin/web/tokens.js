@@ -1,8 +1,10 @@
 // The list of API tokens, and the dialogs that create and revoke one. All of it needs the role admin.
 
 import { change } from "./api.js";
-import { ask, confirmations, field, outcome, secretText, tell, textInput } from "./dialogs.js";
+import { confirmations, outcome, secretText, tell, tellSecret } from "./dialogs.js";
 import { chip, make, relativeTime, select } from "./dom.js";
+import { checkbox, checkField, field, pair, textInput } from "./fields.js";
+import { ask, DECLINED } from "./forms.js";
 import * as session from "./session.js";
 import { List } from "./tables.js";
 import { tenantInput } from "./tenant_input.js";
@@ -48,34 +50,48 @@ function expiry(row) {
 
 function create() {
   const name = textInput("name", { required: true });
-  const role = select({ id: "role" }, ROLES);
-  const validity = select({ id: "valid" }, VALIDITIES);
+  const role = select({ id: "role", name: "role" }, ROLES);
+  const validity = select({ id: "valid", name: "valid_s" }, VALIDITIES);
   // A forgotten field must not give a customer the whole cluster, so a cluster-wide token needs a
   // ticked checkbox.
   const [tenant, suggestions] = tenantInput("into", { required: true, value: session.chosen() });
-  const everywhere = make("input", { id: "everywhere", type: "checkbox", onchange: () => (tenant.disabled = everywhere.checked) });
+  const everywhere = checkbox("everywhere", { onchange: () => (tenant.disabled = everywhere.checked) });
   ask({
     title: "Create a token",
     parts: [
-      make("div", { class: "pair" }, field("Name", name), field("Tenant", [tenant, suggestions])),
-      make("label", { class: "check" }, everywhere, "For all tenants and the cluster itself"),
-      make("div", { class: "pair" }, field("Role", role), field("Valid for", validity)),
+      pair(field("Name", name), field("Tenant", [tenant, suggestions])),
+      checkField("For all tenants and the cluster itself", everywhere),
+      pair(field("Role", role), field("Valid for", validity)),
     ],
     verb: "Create",
-    submit: async () => {
-      const body = { name: name.value.trim(), role: role.value, tenant: everywhere.checked ? null : tenant.value.trim(), valid_s: Number(validity.value) || null };
-      const created = await change("POST", "/v1/tokens", body);
+    submit: async (form) => {
+      const body = { name: name.value.trim(), role: role.value, tenant: everywhere.checked ? null : tenant.value.trim().toLowerCase(), valid_s: Number(validity.value) || null };
+      const created = await issue(body, form);
+      if (created === DECLINED) return DECLINED;
       const warning = `It is shown only this once. Whoever has it has the role ${created.role} in ${created.tenant ?? "all tenants"}.`;
-      tell(`Token ${created.name}`, ...secretText("The token", created.token, 2), outcome("warn", warning));
+      tellSecret(`Token ${created.name}`, ...secretText("The token", created.token, 2), outcome("warn", warning));
     },
   });
 }
 
+// Create a token. If the form has lost an answer, which had the secret, offer to replace the token of that name.
+async function issue(body, form) {
+  try {
+    return await change("POST", "/v1/tokens", body);
+  } catch (error) {
+    if (error.status !== 409 || !form.hasLostAnswer) throw error;
+    const doubt = "A token of this name exists. It may be the one whose secret was in the lost answer. Whoever else has it is cut off.";
+    if (!(await form.confirm({ title: `Replace the token ${body.name}?`, parts: [outcome("warn", doubt)], verb: "Replace" }))) return DECLINED;
+    await change("DELETE", `/v1/tokens/${encodeURIComponent(body.name)}?keep_invitations=true`);
+    return change("POST", "/v1/tokens", body);
+  }
+}
+
 function revoke({ name }) {
-  const keeps = make("input", { id: "keep-invitations", type: "checkbox" });
+  const keeps = checkbox("keep-invitations");
   ask({
     title: `Revoke the token ${name}?`,
-    parts: [make("p", { class: "soft" }, "It stops working, and the invitations that were made with it are withdrawn."), make("label", { class: "check" }, keeps, "Keep its invitations")],
+    parts: [make("p", { class: "soft" }, "It stops working, and the invitations that were made with it are withdrawn."), checkField("Keep its invitations", keeps)],
     verb: "Revoke",
     isDangerous: true,
     submit: async () => {
