@@ -83,7 +83,7 @@ class Listener(Protocol):
     def on_outdated_hint(self, now: float, hinted: Hinted) -> None:
         """Handle news of a device's connection at another gateway host, with stale device data.
 
-        The device may have changed since, so its data must come from a lookup.
+        The device may have changed since, or has a deadline, so its data must come from a lookup.
         """
 
     def on_hints_wanted(self, now: float) -> None:
@@ -258,7 +258,9 @@ class ServerClient:
                 self._on_answer(
                     now, source, PairQuery(message.source, message.destination), message
                 )
-            case Hinted() if self._is_current(DeviceQuery(message.hint.key), message.index):
+            case Hinted(index, hint, device) if device.deadline is None and self._is_current(
+                DeviceQuery(hint.key), index
+            ):
                 self._listener.on_hinted(now, message)
             case Hinted():
                 self._listener.on_outdated_hint(now, message)
@@ -276,8 +278,9 @@ class ServerClient:
         if pending.attempts.repeats:  # A poll tells an outage from a query that is ignored.
             self.feed.poll_soon(now)
         schedule = self._schedule()
+        message = DeviceQuery(query.key, now) if isinstance(query, DeviceQuery) else query
         for server in schedule.attempt(now, pending.attempts):
-            self.send(server, query)
+            self.send(server, message)
         deadline = schedule.deadline(now, pending.attempts)
         self._timers.call_at(min(deadline, pending.expires_at), self._send_query, query)
 

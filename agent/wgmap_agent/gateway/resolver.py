@@ -72,9 +72,9 @@ class Resolver(DnsSockets):
         limit: Limit,
         device_at: Callable[[IPAddress], PublicKey | None],
         *,
-        hides_peers: bool = False,
+        hides_peers: Callable[[PublicKey], bool] = lambda _: False,
     ) -> None:
-        """Create the resolver. With ``hides_peers``, no name or reverse name of a peer exists."""
+        """Create the resolver. ``hides_peers`` tells the devices for which no peer has a name."""
         restrict = partial(socket_filter.bind_to_interface, interface=interface)
         super().__init__(endpoint, restrict, MAX_CONNECTIONS)
         self._address = endpoint.address
@@ -107,7 +107,7 @@ class Resolver(DnsSockets):
         return self._limit.allows(asker.key, now())
 
     async def _peer_reply(self, query: Message, asker: Asker) -> Message:
-        if not self._hides_peers:
+        if not self._hides_peers(asker.key):
             return await self._forwarder.answer(query, asker)
         reply = make_response(query, recursion_available=True)
         reply.set_rcode(Rcode.NXDOMAIN)

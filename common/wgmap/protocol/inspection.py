@@ -80,6 +80,7 @@ class DeviceAnswer(Struct, frozen=True, array_like=True, tag=4):
     # The last handshakes with keys that the gateway has never admitted, as of replaced files.
     strangers: Annotated[tuple[Sighting, ...], Meta(max_length=MAX_STRANGERS)] = ()
     pings: Pings | None = None
+    source: Annotated[bytes, Meta(max_length=16)] = b""  # the address of its present endpoint
 
 
 Question: TypeAlias = HostQuestion | DeviceQuestion

@@ -7,10 +7,11 @@ import struct
 import sys
 import zlib
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from ipaddress import ip_network
 from math import inf
 from typing import NamedTuple
 
-from wgmap.addresses import Endpoint
+from wgmap.addresses import Endpoint, IPNetwork
 from wgmap.net import netfilter as nf
 from wgmap.net.netlink import NLA_F_NESTED, Netlink, nested, parse_attributes, read_string
 from wgmap.net.nftables.nftrules import (
@@ -27,6 +28,7 @@ from wgmap.net.nftables.nftsets import (
     ADDRESS_BYTES,
     KEY_TYPES,
     Message,
+    PrefixSet,
     commit,
     list_elements,
     list_keys,
@@ -321,8 +323,7 @@ class TimedInterfaces(NamedTuple):
         yield _new_set(self.name, fields)
         yield Message(nf.Msg.DELSETELEM, encode({nf.SetElemList.SET: self.name}), flags=0)
         elements = [
-            _element(name.encode().ljust(_INTERFACE_BYTES, b"\0"))
-            | {nf.SetElem.TIMEOUT: int(1000 * timeout_s).to_bytes(8)}
+            _element(name.encode().ljust(_INTERFACE_BYTES, b"\0")) | _timeout(timeout_s)
             for name, timeout_s in timeouts_s.items()
             if timeout_s >= _MIN_TIMEOUT_S
         ]
@@ -333,13 +334,61 @@ class TimedInterfaces(NamedTuple):
 
         Raises NetworkError, with ENOENT if the set is missing.
         """
-        left_s = {}
-        for element in list_elements(connection, table, self.name):
-            key = nested(element, nf.SetElem.KEY, nf.Data.VALUE)
-            left_ms = nested(element, nf.SetElem.EXPIRATION)
-            name = key.rstrip(b"\0").decode(errors="replace")
-            left_s[name] = int.from_bytes(left_ms) / 1000 if left_ms else inf
-        return left_s
+        timed = _list_timed(connection, table, self.name)
+        return {key.rstrip(b"\0").decode(errors="replace"): left_s for key, left_s in timed}
+
+
+class TimedPrefixes(NamedTuple):
+    """An nftables set of prefixes, each of which the kernel removes after its timeout."""
+
+    prefixes: PrefixSet
+
+    @property
+    def declaration(self) -> str:
+        """The definition of the set, in nft's syntax."""
+        kind = f"ipv{self.prefixes.version}_addr"
+        return f"set {self.prefixes.name} {{ type {kind}; flags timeout; }}\n"
+
+    def change(self, timeouts_s: Mapping[IPNetwork, float]) -> Iterator[Message]:
+        """Yield the messages that create the set if it is missing, and set these timeouts.
+
+        A prefix without any time left is deleted.
+        """
+        name = self.prefixes.name
+        fields: Fields = {
+            nf.Set.FLAGS: nf.SetFlag.TIMEOUT,
+            nf.Set.KEY_TYPE: KEY_TYPES[self.prefixes.version],
+            nf.Set.KEY_LEN: ADDRESS_BYTES[self.prefixes.version],
+        }
+        yield _new_set(name, fields)
+        keys = {prefix: _element(prefix.network_address.packed) for prefix in timeouts_s}
+        # Older kernels change no timeout, and deleting a missing element aborts the transaction.
+        for kind in nf.Msg.NEWSETELEM, nf.Msg.DELSETELEM:
+            yield from _change_elements(kind, name, list(keys.values()))
+        elements = [
+            keys[prefix] | _timeout(timeout_s)
+            for prefix, timeout_s in timeouts_s.items()
+            if timeout_s >= _MIN_TIMEOUT_S
+        ]
+        yield from _change_elements(nf.Msg.NEWSETELEM, name, elements)
+
+    def read(self, connection: Netlink, table: str) -> dict[IPNetwork, float]:
+        """Return the seconds that each prefix has left. Raises NetworkError."""
+        timed = _list_timed(connection, table, self.prefixes.name)
+        length = self.prefixes.prefixlen
+        return {ip_network((key, length), strict=False): left_s for key, left_s in timed}
+
+
+def _timeout(timeout_s: float) -> Fields:
+    return {nf.SetElem.TIMEOUT: int(1000 * timeout_s).to_bytes(8)}
+
+
+def _list_timed(connection: Netlink, table: str, name: str) -> Iterator[tuple[bytes, float]]:
+    """Yield each key of a set with the seconds that it has left, or infinity without a timeout."""
+    for element in list_elements(connection, table, name):
+        key = nested(element, nf.SetElem.KEY, nf.Data.VALUE)
+        left_ms = nested(element, nf.SetElem.EXPIRATION)
+        yield key, int.from_bytes(left_ms) / 1000 if left_ms else inf
 
 
 def _pack(number: int) -> bytes:
