@@ -243,8 +243,8 @@ class OidcRole(DocumentedSection):
         return self
 
 
-class OidcSection(DocumentedSection):
-    """``[admin.oidc]``: lets people sign in to the API with an OpenID Connect provider."""
+class ProviderSection(DocumentedSection):
+    """An OpenID Connect provider, and this cluster's client there."""
 
     issuer: Issuer
     """URL of the provider, exactly as in the claim `iss`."""
@@ -256,7 +256,34 @@ class OidcSection(DocumentedSection):
     """The claim that names a person in the audit trail. `email` needs `email_verified`."""
     ca: Path | None = None
     """File of the CA of the provider's certificate (PEM); absent: the system's CAs."""
+
+
+class OidcSection(ProviderSection):
+    """``[admin.oidc]``: lets people sign in to the API with an OpenID Connect provider."""
+
     roles: tuple[OidcRole, ...] = Field(min_length=1)
+
+
+class UsersSection(ProviderSection):
+    """``[admin.users]``: lets the owners of devices sign in to unlock them. It gives no role."""
+
+    page: Issuer
+    """URL of the owners' page, which ends with `/my/`, and is the client's redirect URI."""
+    tenant_claim: Word
+    """The claim that names a person's organization, as in `wgmap tenant set --users`. Only the
+    operator may be able to set it."""
+    acr: Word | None = None
+    """The claim `acr` of a sign-in with a second factor. The page asks for it."""
+    amr: Word | None = None
+    """Or else the method that the claim `amr` must list, such as `mfa` or `otp`."""
+
+    @model_validator(mode="after")
+    def _check(self) -> Self:
+        if (self.acr is None) == (self.amr is None):
+            raise ValueError("give either acr or amr, by which a second factor is recognised")
+        if not self.page.endswith("/my/"):
+            raise ValueError("page must end with /my/")
+        return self
 
 
 class AdminSection(DocumentedSection):
@@ -269,12 +296,18 @@ class AdminSection(DocumentedSection):
     key: Path | None = None
     """File of its private key (PEM, mode 0600)."""
     oidc: OidcSection | None = None
+    users: UsersSection | None = None
 
     @model_validator(mode="after")
     def _check(self) -> Self:
         values = (self.listen, self.certificate, self.key)
         if any(values) and not all(values):
             raise ValueError("listen, certificate and key go together")
+        if self.oidc and self.users and self.oidc.client_id == self.users.client_id:
+            raise ValueError(
+                "users.client_id is also oidc.client_id, so a customer's token could get a role;"
+                " give owners a client of their own"
+            )
         return self
 
     def tls(self) -> ssl.SSLContext:

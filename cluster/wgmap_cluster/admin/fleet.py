@@ -58,6 +58,7 @@ HOSTS = "hosts"  # those that are not revoked
 HOSTS_ONLINE = "hosts online"
 HOSTS_OFFLINE = "hosts offline"
 DEVICES = "devices"  # those that are not revoked
+WITHOUT_DEADLINES = "without deadlines"  # a group's member that reports a release before 0.5
 GATEWAY = "gateway"  # a group with a gateway key that is not revoked
 UNHELD = "unheld"  # an active group without a holder, or whose holder is offline
 MANAGED = "managed"  # the group and the two members that a shared gateway has in each tenant
@@ -333,7 +334,7 @@ class Fleet:
             return
         entry = self._entries.setdefault(number, FleetEntry(order, peer))
         entry.peer = peer
-        entry.text = search_text(peer.name, *peer.spec.tags, peer.spec.description)
+        entry.text = search_text(peer.name, *peer.spec.tags, peer.spec.description, peer.spec.owner)
         self._reindex(entry, tuple(self._facets(peer)), *self._count_used(peer))
 
     def _mark_related(self, old: Peer | None, new: Peer | None) -> None:
@@ -350,6 +351,8 @@ class Fleet:
         yield from map(tag_facet, peer.spec.tag_filters())
         if peer.spec.group:
             yield group_facet(peer.spec.group)
+            if peer.is_active and peer.report and re.match(r"0\.[0-4]\.", peer.report.version):
+                yield WITHOUT_DEADLINES
         is_own = not state.is_managed(peer)
         status = peer_status(state, peer)
         yield status_facet(status)

@@ -30,6 +30,12 @@ class Person(NamedTuple):
 
     id: PersonId
     expires_at: int  # Unix time
+    signed_in_at: int = 0  # likewise; only an owner has it
+
+    @property
+    def is_owner(self) -> bool:
+        """Whether the person has signed in as the owner of devices, and so may do nothing else."""
+        return bool(self.signed_in_at)
 
     @property
     def role(self) -> Role:
@@ -44,7 +50,7 @@ class Person(NamedTuple):
     @property
     def operator(self) -> str:
         """The person's name in the audit trail, which no token or local user can also have."""
-        return f"person {self.id.name}"
+        return f"{'owner' if self.is_owner else 'person'} {self.id.name}"
 
 
 Principal: TypeAlias = Token | Person

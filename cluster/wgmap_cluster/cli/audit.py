@@ -9,8 +9,8 @@ import click
 from wgmap.cli.api_client import Client, Values
 from wgmap_cluster.cli.command import Report, given, tenant_filter, with_client
 from wgmap_cluster.cli.paging import fetch_first, print_pages, row_limit, row_limit_option
-from wgmap_cluster.cli.since import EXAMPLES, parse_time
 from wgmap_cluster.cli.tables import format_table
+from wgmap_cluster.cli.times import EXAMPLES, parse_time
 
 FIELDS = (
     "number",

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from wgmap.addresses import HostPort
-from wgmap.cli.api_client import Client
+from wgmap.cli.api_client import Client, path_segment, with_query
 from wgmap.cli.program import PATH, print_result
 from wgmap.errors import ConfigError, ConflictError, UnavailableError, WgmapError
 from wgmap_cluster.cli import qr_code
@@ -20,17 +20,21 @@ from wgmap_cluster.cli.command import (
     Report,
     combine,
     confirm,
+    confirmed_report,
     description_option,
     given,
     invalid_answer,
+    parse_duration,
     print_warnings,
     tenant_option,
     with_client,
     yes_option,
 )
-from wgmap_cluster.cli.peers import list_options, list_report
+from wgmap_cluster.cli.peers import list_options, list_report, owner_option
+from wgmap_cluster.cli.tables import format_local_time
+from wgmap_cluster.cli.times import until_option
 from wgmap_cluster.cli.trust.environment import registrar_for
-from wgmap_cluster.cli.trust.registrar import Fields, Shown, group_path
+from wgmap_cluster.cli.trust.registrar import Fields, Shown, group_path, peer_path
 
 if TYPE_CHECKING:
     from wgmap.wg.keys import PrivateKey
@@ -48,6 +52,9 @@ LIST_COLUMNS = {
     "exit": "exit",
     "prefixes": "prefixes",
     "tags": "tags",
+    "owner": "owner",
+    "unlocked": "unlocked_until",
+    "until": "until",
     "description": "description",
 }
 NO_PRIVATE_KEY = "the file lacks the line PrivateKey, which only the device has"
@@ -132,13 +139,16 @@ def device() -> None:
     help="Tag of the device: WORD or KEY=VALUE. Repeatable, up to 32 times.",
 )
 @description_option
+@until_option
+@owner_option
 @tenant_option
 @with_client
 def add_device(client: Client, key: str | None, qr: Path | None, **options: Any) -> None:
     """Enrol a device, and print its file for wg-quick and the WireGuard apps.
 
     On a terminal, the QR code follows on standard error. Both hold the private key, which is shown
-    only this once. The device keeps --endpoint, --dns and --mtu for its later files.
+    only this once. The device keeps --endpoint, --dns and --mtu for its later files. With --owner
+    it prints the address of the page on which the owner makes the file.
     """
     typed = _pop_file_options(options)
     chosen = _merged(None, typed)
@@ -154,9 +164,12 @@ def add_device(client: Client, key: str | None, qr: Path | None, **options: Any)
             if str(error).startswith("the name is taken"):
                 error.args = (f"{error}; if that is this device and its file is lost: {rekey}",)
             raise
+        if until := view.get("until"):
+            client.progress.stop()
+            click.echo(f"wgmap: its access ends at {format_local_time(until)}", err=True)
         return with_own_file(view, typed)
 
-    _issue_file(client, enrol, key, qr, rekey)
+    _issue_file(client, enrol, key, qr, rekey, leaves_to_owner=qr is None)
 
 
 @device.command("rekey")
@@ -191,6 +204,46 @@ def rekey_device(
         return {**view, "device_key": result["peer"]["device_key"], "warnings": warnings}
 
     _issue_file(client, replace_key, key, qr, _rekey_command(name, query["tenant"]))
+
+
+@device.command("lock")
+@name_argument
+@tenant_option
+@with_client
+def lock_device(client: Client, name: str, tenant: str | None) -> Report:
+    """Lock a device, until its owner signs in again.
+
+    The exit code is 3 if a server has not confirmed it in time.
+    """
+    return confirmed_report(client.change("POST", _path(name, "lock", tenant), {}), "locked")
+
+
+@device.command("unlock")
+@name_argument
+@click.option(
+    "--for",
+    "for_s",
+    type=parse_duration,
+    metavar="TIME",
+    help="How long it works, such as 4h. Default: the tenant's --unlock-for.",
+)
+@click.option(
+    "--address", metavar="ADDRESS", help="From where it works. Default: where it is connected."
+)
+@tenant_option
+@with_client
+def unlock_device(client: Client, name: str, tenant: str | None, **terms: Any) -> Report:
+    """Unlock a device for its owner, without a second factor."""
+    revision = client.read_etag(peer_path(name, tenant))
+    view = client.change("POST", _path(name, "unlock", tenant), given(terms), revision)
+    if not view["unlocked_until"]:
+        return Report(view, f"{view['name']} is locked again")
+    until = format_local_time(view["unlocked_until"])
+    return Report(view, f"{view['name']} is unlocked until {until}, from {view['unlocked_from']}")
+
+
+def _path(name: str, action: str, tenant: str | None) -> str:
+    return with_query(f"/v1/devices/{path_segment(name)}/{action}", given({"tenant": tenant}))
 
 
 @device.command("list")
@@ -296,31 +349,41 @@ def _rekey_command(name: str, tenant: str | None) -> str:
     return f"wgmap device rekey {name}" + ("" if tenant is None else f" --tenant {tenant}")
 
 
+def _enrol_own_key(client: Client, enrol: Callable[[str], "DeviceView"], key: str) -> None:
+    """Enrol the public key that a device has made, and print its file without the private key."""
+    from wgmap.wg.keys import PublicKey  # noqa: PLC0415  # slow to import
+
+    try:
+        public_key = PublicKey.parse(key)
+    except ValueError as error:
+        raise ConfigError(f"--key: {error}") from error
+    view = enrol(str(public_key))
+    client.progress.stop()
+    click.echo(f"wgmap: {NO_PRIVATE_KEY}", err=True)
+    _print_advice(view)
+    print_result(view, view["config"].rstrip("\n"), indent=2)
+
+
 def _issue_file(
     client: Client,
     enrol: Callable[[str], "DeviceView"],
     own_key: str | None,
     qr: Path | None,
     rekey: str,
+    *,
+    leaves_to_owner: bool = False,
 ) -> None:
     """Enrol the device's given or a new public key, and print its configuration and QR codes.
 
     Every failure that may leave a new key enrolled but unprinted says so, and names ``rekey``.
+    With ``leaves_to_owner`` the new key is discarded if the device's owner can make a file.
     """
-    from wgmap.wg.keys import PrivateKey, PublicKey  # noqa: PLC0415  # slow to import
+    from wgmap.wg.keys import PrivateKey  # noqa: PLC0415  # slow to import
 
     if own_key is not None:
         if qr is not None:
             raise ConfigError("--qr: the apps scan only files with a private key; leave out --key")
-        try:
-            public_key = PublicKey.parse(own_key)
-        except ValueError as error:
-            raise ConfigError(f"--key: {error}") from error
-        view = enrol(str(public_key))
-        client.progress.stop()
-        click.echo(f"wgmap: {NO_PRIVATE_KEY}", err=True)
-        _print_advice(view)
-        print_result(view, view["config"].rstrip("\n"), indent=2)
+        _enrol_own_key(client, enrol, own_key)
         return
     if sys.stdout is None:
         raise ConfigError("standard output is closed, so the private key would be lost")
@@ -330,8 +393,14 @@ def _issue_file(
         write_image = None if qr is None else stack.enter_context(qr_code.image_file(qr))
         try:
             view = enrol(str(private_key.public))
-            config = with_private_key(view["config"], private_key)
             client.progress.stop()
+            if leaves_to_owner and (page := view.get("owners_page")):
+                print_warnings(view["warnings"])
+                print_result(
+                    view, f"{view['owner']} gets the file, and unlocks it, at {page}", indent=2
+                )
+                return
+            config = with_private_key(view["config"], private_key)
             _print_advice(view)
             print_result({**view, "config": config}, config.rstrip("\n"), indent=2)
         except UnavailableError as error:

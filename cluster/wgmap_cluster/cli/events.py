@@ -14,8 +14,8 @@ from wgmap.cli.program import print_result
 from wgmap.errors import ConfigError, GoneError, UnavailableError
 from wgmap_cluster.cli.command import given, print_more, tenant_filter, with_client
 from wgmap_cluster.cli.paging import row_limit, row_limit_option
-from wgmap_cluster.cli.since import EXAMPLES, parse_time
 from wgmap_cluster.cli.tables import Row
+from wgmap_cluster.cli.times import EXAMPLES, parse_time
 
 RECONNECT_S = 1.0
 

@@ -60,6 +60,10 @@ EXAMPLES = {
     ),
     "device": (
         _ADD_PHONE,
+        Example("Give a technician access for three days", "wgmap device add tech --until 3d"),
+        Example(
+            "Require MFA of a laptop's user", "wgmap device add laptop1 --owner ada@acme.example"
+        ),
         Example("Replace the key of a lost phone", "wgmap device rekey phone1 --tenant acme"),
     ),
     "device add": (

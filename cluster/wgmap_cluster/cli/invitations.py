@@ -18,7 +18,7 @@ from wgmap_cluster.cli.command import (
 )
 from wgmap_cluster.cli.paging import fetch_rows, page_options, print_listing, search_option
 from wgmap_cluster.cli.peers import shared_settings
-from wgmap_cluster.cli.tables import Columns, Row, format_duration, format_table
+from wgmap_cluster.cli.tables import Columns, Row, format_duration, format_local_time, format_table
 from wgmap_cluster.cli.trust.environment import registrar_for
 
 COLUMNS = {
@@ -29,6 +29,7 @@ COLUMNS = {
     "last joined": "last",
     "state": "state",
     "expires in": "expires_s",
+    "access until": "until",
 }
 
 valid_option = click.option(
@@ -68,6 +69,8 @@ def invite(client: Client, tenant: str | None, **options: Any) -> Report:
     created = registrar_for(client, tenant).invite(given(options))
     hosts = "one host" if options["uses"] == 1 else f"{options['uses']} hosts"
     terms = f"{hosts}, within {format_duration(created['valid_s'])}"
+    if options["until"]:
+        terms += f", with access until {format_local_time(options['until'])}"
     notice = f"invitation {created['id']}: {terms}; on the host: sudo wgmap-agent join"
     return Report(
         created, created["invitation"], notice=notice, warnings=created.get("warnings", ())

@@ -33,6 +33,7 @@ from wgmap_cluster.cli.inspection import facts_of, inspect_peer
 from wgmap_cluster.cli.paging import MAX_PAGE_ROWS, print_pages, row_limit, row_limit_option
 from wgmap_cluster.cli.tables import Columns, format_fields, format_table
 from wgmap_cluster.cli.tags import confirm_tags, tag_change_options
+from wgmap_cluster.cli.times import until_option
 from wgmap_cluster.cli.trust.environment import registrar_for
 from wgmap_cluster.cli.trust.registrar import peer_path
 
@@ -52,6 +53,7 @@ LIST_COLUMNS = {
     "kind": "kind",
     "prefixes": "prefixes",
     "tags": "tags",
+    "until": "until",
     "description": "description",
 }
 DETAIL_FIELDS = {
@@ -73,6 +75,10 @@ DETAIL_FIELDS = {
     "applied": "applied",
     "tags": "tags",
     "description": "description",
+    "owner": "owner",
+    "unlocked until": "unlocked_until",
+    "unlocked from": "unlocked_from",
+    "until": "until",
     "ephemeral": "ephemeral",
     "endpoints allowed": "allowed_endpoints",
     "LISP authentication": "lisp_auth",
@@ -87,7 +93,17 @@ _COMMON_FIELDS = {
 FIELDS_OF_KIND = {
     "host": set(DETAIL_FIELDS.values()) - {"device_key"},
     "group": _COMMON_FIELDS,
-    "device": _COMMON_FIELDS | {"device_key", "group", "online", "last_seen"},
+    "device": _COMMON_FIELDS
+    | {
+        "device_key",
+        "group",
+        "online",
+        "last_seen",
+        "owner",
+        "unlocked_until",
+        "unlocked_from",
+        "until",
+    },
 }
 # The fields of a peer that show the effect of a change, if they are named unlike the request's.
 FIELDS_OF_CHANGE = {
@@ -136,6 +152,7 @@ shared_settings = combine(
         help="Tag of the peer: WORD or KEY=VALUE. Repeatable, up to 32 times.",
     ),
     description_option,
+    until_option,
     click.option(
         "--ephemeral/--no-ephemeral",
         default=None,
@@ -170,6 +187,11 @@ all_settings = combine(
     ),
 )
 name_argument = click.argument("name", help="Name of the peer.")
+owner_option = click.option(
+    "--owner",
+    metavar="ACCOUNT",
+    help="Lock the device until this person signs in with a second factor, and unlocks it.",
+)
 revision_option = click.option(
     "--if-match",
     "revision",
@@ -219,6 +241,9 @@ def add_peer(client: Client, **options: Any) -> Report:
 @click.option("--no-allowed-endpoints", is_flag=True, help="Clear the list of allowed endpoints.")
 @tag_change_options
 @click.option("--no-group", is_flag=True, help="Take the host out of its group.")
+@click.option("--no-until", is_flag=True, help="Remove the end date.")
+@owner_option
+@click.option("--no-owner", is_flag=True, help="Let the device work without an unlock.")
 @click.option("--move-to", metavar="TENANT", help="Move the peer to another tenant.")
 @tenant_option
 @revision_option
@@ -240,11 +265,11 @@ def set_peer(
     """
     registrar = registrar_for(client, tenant)
     no_routes = options.pop("no_routes")
-    no_group = options.pop("no_group")
+    cleared = [name for name in ("group", "until", "owner") if options.pop(f"no_{name}")]
     yes = options.pop("yes")
     changes = _request_body(client, options)
-    if no_group:
-        clear_value(changes, "group", "--no-group")
+    for name in cleared:
+        clear_value(changes, name, f"--no-{name}")
     if no_routes:
         clear_list(changes, "routes", "--no-routes")
     if no_allowed_endpoints:
@@ -272,7 +297,7 @@ list_options = combine(
     click.option(
         "--search",
         metavar="TEXT",
-        help="Match a part of a name, tag or description, an address, a prefix or a key.",
+        help="Match a part of a name, tag, owner or description, an address, a prefix or a key.",
     ),
     click.option("--group", metavar="GROUP", help="List only peers of this group."),
     click.option(
@@ -526,4 +551,14 @@ def _format_change(result: "SetView", changes: Mapping[str, Any]) -> str:
 
 def _format_problems(view: "PeerDetailView") -> list[str]:
     refusal = view["refusal"] and f"its host says: {view['refusal']}"
-    return [bad(text) for text in (view["signing_problem"], refusal, view["cloned"]) if text]
+    problems = barrier_of(view), view["signing_problem"], refusal, view["cloned"]
+    return [bad(text) for text in problems if text]
+
+
+def barrier_of(view: "PeerView") -> str | None:
+    """Return why a peer's end date or lock stops its traffic, or None."""
+    if view.get("ended"):
+        return f"the end date of {view['name']} has come; wgmap peer set --until gives it another"
+    if view.get("owner") and not view["unlocked_until"]:
+        return f"{view['name']} is locked, until its owner or wgmap device unlock opens it"
+    return None

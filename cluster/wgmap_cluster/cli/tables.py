@@ -11,6 +11,7 @@ from wgmap.cli.output import align_columns, bad, bold, column_widths, format_key
 Row: TypeAlias = Mapping[str, Any]
 Columns: TypeAlias = Mapping[str, str]  # title -> field of a row
 
+_OPTIONAL_FIELDS = "description", "owner", "unlocked_until", "unlocked_from", "until"
 STATE_COLOURS = {
     "registered": good,
     "enrolled": warn,
@@ -35,7 +36,7 @@ def format_table(rows: Iterable[Row], columns: Columns) -> str:
 def format_long_table(pages: Iterable[list[Row]], columns: Columns) -> Iterator[str]:
     """Yield a table's lines for each page of rows, without waiting for the later pages.
 
-    A column widens from the page that needs it, and an empty description column stays.
+    A column widens from the page that needs it, and empty columns stay.
     """
     header = [_header(columns)]
     widths = column_widths(header)
@@ -51,7 +52,7 @@ def _header(columns: Columns) -> list[str]:
 
 
 def _cells(rows: list[Row], columns: Columns) -> list[list[str]]:
-    return [[format_value(field, row[field]) for field in columns.values()] for row in rows]
+    return [[format_value(field, row.get(field)) for field in columns.values()] for row in rows]
 
 
 def format_fields(row: Row, columns: Columns) -> str:
@@ -63,13 +64,15 @@ def format_fields(row: Row, columns: Columns) -> str:
 
 
 def _used(columns: Columns, rows: list[Row]) -> Columns:
-    """Return a table's columns, without the description column if no row has a description.
+    """Return a table's columns, without the optional ones for which no row has a value.
 
-    That column must be the last: its text has spaces, and characters of any width and direction.
+    A description must be the last: its text has spaces, and characters of any width and direction.
     """
-    if any(row.get("description") for row in rows):
-        return columns
-    return {title: field for title, field in columns.items() if field != "description"}
+    return {
+        title: field
+        for title, field in columns.items()
+        if field not in _OPTIONAL_FIELDS or any(row.get(field) for row in rows)
+    }
 
 
 def format_value(field: str, value: Any) -> str:
@@ -91,13 +94,18 @@ def _format_scalar(field: str, value: Any) -> str:
         return "yes" if value else "no"
     if field.endswith("_s"):
         return format_duration(value)
-    if field == "last_seen":
-        return format_age(value)
+    if field == "last_seen" or field.endswith("until"):
+        return format_age(value) if field == "last_seen" else format_local_time(value)
     if field.endswith("key"):
         return format_key(value) or "-"
     if field == "state" and value in STATE_COLOURS:
         return STATE_COLOURS[value](value)
     return str(value)
+
+
+def format_local_time(time: str) -> str:
+    """Format an RFC 3339 timestamp in the local zone, which it shows."""
+    return datetime.fromisoformat(time).astimezone().isoformat(timespec="minutes")
 
 
 def format_age(time: str) -> str:

@@ -17,6 +17,7 @@ from wgmap_cluster.cli.command import (
     confirmed_report,
     description_option,
     given,
+    parse_duration,
     repeatable,
     require_change,
     with_client,
@@ -43,6 +44,7 @@ COLUMNS = {
     "description": "description",
 }
 SIGNED_FIELDS = {"signed": "signed", "unsigned peers": "unsigned_peers"}
+OWNER_FIELDS = {"users": "users", "unlock for": "unlock_s"}
 SIGNED_SETTINGS = {"overlay", "pool", "domain"}
 SIGN_AGAIN = "the tenant is signed: now run wgmap trust init, and then wgmap trust renew"
 HANDOFF_FIELDS = {
@@ -118,6 +120,18 @@ settings = combine(
         help="Network for its devices on the shared gateway, one of each IP version."
         " Default: the overlay's last /24.",
     ),
+    click.option(
+        "--users",
+        metavar="ORGANIZATION",
+        help="Let this organization's people sign in to unlock their devices. Empty means nobody.",
+    ),
+    click.option(
+        "--unlock-for",
+        "unlock_s",
+        type=parse_duration,
+        metavar="TIME",
+        help="How long after a sign-in their devices work, up to 30d. Default: 12h.",
+    ),
     description_option,
 )
 tenant_argument = click.argument("tenant", help="Name of the tenant.")
@@ -167,6 +181,7 @@ def show_tenant(client: Client, tenant: str) -> Report:
     """Show the settings and the usage of a tenant."""
     view: TenantView = client.get(_path(tenant))
     fields = FIELDS | (SIGNED_FIELDS if view["signed"] else {})
+    fields |= OWNER_FIELDS if view.get("users") else {}
     row = _row(view)
     if handoff := view["handoff"]:
         row = {**row, **handoff}

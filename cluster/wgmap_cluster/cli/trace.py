@@ -24,7 +24,7 @@ from wgmap_cluster.cli.events import format_event, receive_events
 from wgmap_cluster.cli.groups import fetch_group
 from wgmap_cluster.cli.inspection import facts_of, inspect_peer
 from wgmap_cluster.cli.mappings import eid_argument, resolve_eid
-from wgmap_cluster.cli.peers import fetch_peer
+from wgmap_cluster.cli.peers import barrier_of, fetch_peer
 from wgmap_cluster.cli.policies import describe_decision
 from wgmap_cluster.cli.tables import Row, format_age, format_value
 
@@ -123,6 +123,8 @@ def _source_step(peer: "PeerView", tenant: str) -> Step:
     name = peer["name"]
     if peer["state"] in {"revoked", "suspended"}:
         return Step("source", False, f"{name} is {peer['state']}")
+    if barrier := barrier_of(peer):
+        return Step("source", False, barrier)
     if peer["tenant"] != tenant:
         detail = f"{name} is in tenant {peer['tenant']}, which has addresses of its own"
         return Step("source", False, detail)
@@ -157,6 +159,8 @@ def _enrolment_step(client: Client, resolved: "ResolveView") -> Step:
     if owner is not None and owner["state"] == "suspended":
         scope = "peer" if owner["suspended"] else "tenant"
         return Step("enrolled", False, f"{owner['name']} is suspended: wgmap {scope} resume")
+    if barrier := owner and barrier_of(owner):
+        return Step("enrolled", False, barrier)
     if owner is not None and not _is_free_in_pool(client, owner, eid):
         return _presence_step("enrolled", owner)
     matches = client.get("/v1/peers", query | {"state": "revoked"})

@@ -226,6 +226,7 @@ class StreamConsumer:
         self.verdicts = Verdicts(self.tables)
         self.change_feed = ChangeFeed(self.tables)
         self.lease_until = 0.0
+        self.unix_offset_s = 0.0  # as in the last lease
         self.has_tables = False  # True after the first complete snapshot
         self.is_attached = False  # True while the replica is connected
         self.is_removed = False  # True while this server is known to be no member of the cluster

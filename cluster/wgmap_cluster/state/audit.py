@@ -3,12 +3,12 @@
 A *clone* is a second host with the keys of another, such as a copied virtual machine.
 
 The trail is limited in size, so new rows evict old ones. Nobody may use that to erase evidence by
-causing many rows. So each tenant has one *account*, a quota of rows, for each ``Author``: the
-cluster's operators, the tenant itself, and hosts that report a clone.
+causing many rows. So each tenant has one *account*, a quota of rows, for each ``Payer``: the
+cluster's operators, the tenant itself, the owners of its devices, and hosts that report a clone.
 
 No account can evict a row of another before that is KEPT_S old. A full account evicts its own
-oldest rows. The exception is the account of the tenant's own actions, since the tenant could so
-erase what it did: its commands are refused instead, but for those in NEVER_REFUSED.
+oldest rows. The exceptions are the accounts of the tenant and of its owners, who could so erase
+what they did: their commands are refused instead, but for those in NEVER_REFUSED.
 """
 
 from collections import Counter
@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from wgmap.identifiers import DEFAULT_TENANT, TenantId
 from wgmap_cluster.state.commands import Applied, Note, Origin, Reason, RefusedError
-from wgmap_cluster.state.rows import Audit, Author, Cluster, Row, Tenant, tombstone
+from wgmap_cluster.state.rows import OWNERS, Audit, Author, Cluster, Payer, Row, Tenant, tombstone
 from wgmap_cluster.state.state import State
 
 KEPT_DAYS = 30
@@ -28,13 +28,14 @@ KEPT_S = KEPT_DAYS * 86_400.0
 MAX_ROWS = 50_000  # of one account; also of all accounts of an author, as far as KEPT_S allows
 TENANT_ROWS = 10_000  # that a tenant may add within KEPT_S
 TENANT_ROWS_PER_PEER = 3  # of its ``max_peers``, if that gives more
+OWNER_ROWS_PER_DEVICE = 60  # that its owners may add, besides TENANT_ROWS
 RESERVE_DIVISOR = 10  # Ephemeral hosts leave a tenth of the share to their tenant's staff.
 MAX_CLONE_ROWS = 1000  # of one tenant
 MAX_DETAIL = 400  # characters, as in the journal; a peer's prefixes and tags could take 7 KB
 CONTINUED = "continued"  # the action of the rows that have the rest of a longer detail
 # A tenant can always revoke a compromised host. Each of these actions removes something that a
 # tenant with a full account cannot create again, so their number is limited too.
-NEVER_REFUSED = frozenset({"revoke", "suspend", "delete", "withdraw invitation"})
+NEVER_REFUSED = frozenset({"revoke", "suspend", "lock", "delete", "withdraw invitation"})
 CLONED = "cloned"  # the action recorded when an agent reports that two hosts have its keys
 # A clone is shown for this long after its report. A clone that remains is detected at each renewal
 # (300 s), and recorded again.
@@ -56,15 +57,16 @@ def record(
     unnumbered = (row for entry in entries for row in _rows(state, cluster.clock, origin, entry))
     added = [replace(row, number=number) for number, row in enumerate(unnumbered, last + 1)]
     removed = set(_expired(state, state.audit_authors.get(origin.author, ()), MAX_ROWS, len(added)))
-    for tenant, count in Counter(row.tenant for row in added).items():
-        author = state.tenant(tenant) if tenant and origin.author is Author.TENANT else None
-        if author is None:
+    for (payer, tenant), count in Counter((row.payer, row.tenant) for row in added).items():
+        has_share = payer == OWNERS or (payer is Author.TENANT and tenant)
+        limited = state.tenant(tenant) if has_share and tenant is not None else None
+        if limited is None:
             removed.update(_surplus(state, origin.author, tenant, count))
             continue
-        account = state.audit_accounts.get((Author.TENANT, tenant), ())
-        removed.update(_expired(state, account, _share(author), count))
+        account = state.audit_accounts.get((payer, tenant), ())
+        removed.update(_expired(state, account, _share(state, limited, payer), count))
         if any(row.action not in NEVER_REFUSED for row in added):
-            _check_share(state, author, count)
+            _check_share(state, limited, payer, count)
     yield from added
     yield from (tombstone(state.audit[number]) for number in sorted(removed))
     yield replace(cluster, last_audit=last + len(added))
@@ -73,7 +75,7 @@ def record(
 def _rows(state: State, clock: float, origin: Origin, entry: AuditEntry) -> Iterator[Audit]:
     """Yield an audit entry's rows. A long detail is split: truncation could hide a change."""
     row = Audit(0, clock, origin.wall, origin.server, origin.operator, *entry)
-    row = replace(row, address=origin.address, author=origin.author)
+    row = replace(row, address=origin.address, author=origin.author, by_owner=origin.by_owner)
     if row.tenant is not None:
         tenant = state.tenant(row.tenant)  # A tenant that is being added is the subject.
         row = replace(row, tenant_name=tenant.name if tenant else row.subject)
@@ -99,7 +101,10 @@ def _surplus(state: State, author: Author, tenant: TenantId | None, added: int) 
     return islice(numbers, max(0, len(numbers) + added - capacity))
 
 
-def _share(tenant: Tenant) -> int:
+def _share(state: State, tenant: Tenant, payer: Payer) -> int:
+    if payer == OWNERS:
+        _, devices = state.count_hosts_and_devices(tenant.number)
+        return TENANT_ROWS + OWNER_ROWS_PER_DEVICE * devices
     return max(TENANT_ROWS, TENANT_ROWS_PER_PEER * tenant.max_peers)
 
 
@@ -111,24 +116,25 @@ def check_reserve(state: State, number: TenantId) -> None:
     tenant = state.tenant(number)
     if tenant is not None and number != DEFAULT_TENANT:
         deletions = state.peer_counts[number] + 1
-        _check_share(state, tenant, 1 + deletions + _share(tenant) // RESERVE_DIVISOR)
+        reserve = _share(state, tenant, Author.TENANT) // RESERVE_DIVISOR
+        _check_share(state, tenant, Author.TENANT, 1 + deletions + reserve)
 
 
-def _check_share(state: State, tenant: Tenant, added: int) -> None:
+def _check_share(state: State, tenant: Tenant, payer: Payer, added: int) -> None:
     """Raise RefusedError if this many more audit rows would exceed a tenant's quota."""
 
     def counts(number: int) -> bool:
         return number >= tenant.first_audit and not _is_old(state, number)
 
-    numbers = state.audit_accounts.get((Author.TENANT, tenant.number), ())
-    share = _share(tenant)
+    numbers = state.audit_accounts.get((payer, tenant.number), ())
+    share = _share(state, tenant, payer)
     excess = len(numbers) + added - share
     if added > share or (excess > 0 and counts(numbers[excess - 1])):
-        raise RefusedError(
-            Reason.LIMIT,
-            f"tenant {tenant.name} may add {share} entries to the audit trail in {KEPT_DAYS}"
-            " days; wait, or ask the cluster's operator to raise its --max-peers",
-        )
+        limit = f"may add {share} entries to the audit trail in {KEPT_DAYS} days"
+        advice = "wait, or ask the cluster's operator to raise its --max-peers"
+        if payer == OWNERS:
+            raise RefusedError(Reason.LIMIT, f"the owners of devices {limit}; ask your help desk")
+        raise RefusedError(Reason.LIMIT, f"tenant {tenant.name} {limit}; {advice}")
 
 
 def note(state: State, command: Note) -> Applied:

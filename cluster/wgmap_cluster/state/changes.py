@@ -3,6 +3,7 @@
 import json
 from base64 import b64encode
 from collections.abc import Callable, Iterable, Iterator
+from datetime import UTC, datetime
 from typing import NamedTuple, TypeVar
 
 T = TypeVar("T")
@@ -46,10 +47,20 @@ def changed_key(label: str, old: bytes, new: bytes) -> Iterator[Change]:
         yield change._replace(brief=label)
 
 
+def changed_text(label: str, old: str, new: str) -> Iterator[Change]:
+    """Yield the change of a free text. It is quoted, so that it cannot imitate other phrases."""
+    return changed(label, old, new, _quoted)
+
+
 def changed_description(old: str, new: str) -> Iterator[Change]:
-    """Yield the change of a description. It is quoted, so that it cannot imitate other phrases."""
-    for change in changed("description", old, new, _quoted):
+    """Yield the change of a description."""
+    for change in changed_text("description", old, new):
         yield change._replace(brief="description")
+
+
+def format_time(unix_time: int) -> str:
+    """Convert a Unix time to RFC 3339."""
+    return datetime.fromtimestamp(unix_time, UTC).isoformat()
 
 
 def briefly(changes: Iterable[Change]) -> list[str]:

@@ -38,6 +38,8 @@ _EVENT_OF_AUDIT_ACTION = {
     "revoke": "revoked",
     "suspend": "suspended",
     "resume": "resumed",
+    "lock": "locked",
+    "unlock": "unlocked",
     "delete": "deleted",
     "move away": "moved away",
     "bootstrap": "cluster created",

@@ -24,6 +24,7 @@ VERSION_FLOOR = 600
 TAG = 2200  # The admin process has four lists for a tag that no other peer has.
 CHARACTER = 40  # of a description: in each copy as text and as UTF-8, and once for searches
 FILE_OPTIONS = 2500
+DEADLINE = 3000  # an end date or an owner, with an unlock and their indexes
 REPORT = 8000
 REVOCATION = 2200
 INVITATION = 4000
@@ -84,6 +85,8 @@ def _peer_bytes(peer: Peer) -> int:
 def _spec_bytes(spec: PeerSpec) -> int:
     prefixes = len(spec.prefixes) + len(spec.allowed_endpoints)
     size = LISTED_PREFIX * prefixes + TAG * len(spec.tags) + CHARACTER * len(spec.description)
+    if spec.has_deadline:
+        size += DEADLINE + CHARACTER * len(spec.owner)
     return size + COPIES * len(spec.certificate) + (FILE_OPTIONS if spec.file else 0)
 
 

@@ -14,7 +14,7 @@ For all other agents the three are the same: a revocation of the peer's ID (``pe
 from msgspec.structs import replace
 
 from wgmap.identifiers import TenantId
-from wgmap_cluster.state import commands
+from wgmap_cluster.state import commands, sign_ins
 from wgmap_cluster.state.audit import record
 from wgmap_cluster.state.commands import Applied, Origin, Reason, RefusedError
 from wgmap_cluster.state.invitations import withdraw_for
@@ -67,6 +67,15 @@ def set_suspended(state: State, command: commands.SetSuspended) -> Applied:
     return Applied((new, *record(state, command.origin, ("resume", peer.name, "", peer.tenant))))
 
 
+def suspend_at_end(state: State, command: commands.SuspendAtEnd) -> Applied:
+    """Suspend a host whose end date has come. A device's gateway keeps the date itself."""
+    peer = state.peers.get(command.number)
+    if peer is None or not (peer.is_active and peer.spec.has_ended(command.wall_s)):
+        return Applied(subjects=0)
+    new = replace(peer, suspended=True, revision=peer.revision + 1)
+    return _end(state, peer, new, Cause.SUSPENDED, command.origin)
+
+
 def delete_peer(state: State, command: commands.DeletePeer) -> Applied:
     """Delete a peer. If it was revoked, its key stays barred."""
     peer = _find(state, command.name, command.tenant)
@@ -97,7 +106,7 @@ def is_abandoned(state: State, peer: Peer, clock: float, since: float = 0.0) -> 
 def _end(state: State, peer: Peer, new: Row, cause: Cause, origin: Origin) -> Applied:
     """Return the rows that suspend, revoke or delete a peer, and make all agents drop it."""
     rows, cluster = cut_off(state, peer, cause)
-    rows.append(new)
+    rows += [new, *sign_ins.end_at_others(state, peer, origin)]
     if cause is not Cause.SUSPENDED:
         # With an invitation for this name, the host could come back under another key.
         rows += withdraw_for(state, peer.tenant, peer.name, peer.number)

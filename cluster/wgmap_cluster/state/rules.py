@@ -31,6 +31,7 @@ from wgmap_cluster.state import (
     suspension,
     tenants,
     tokens,
+    unlocks,
     usage,
 )
 from wgmap_cluster.state.commands import Applied, Reason, RefusedError
@@ -80,6 +81,9 @@ RULES: Mapping[type, Callable[..., Applied]] = {
     commands.RecordReports: peers.record_reports,
     commands.Revoke: life_cycle.revoke,
     commands.SetSuspended: life_cycle.set_suspended,
+    commands.SuspendAtEnd: life_cycle.suspend_at_end,
+    commands.SetUnlock: unlocks.set_unlock,
+    commands.SetOwnKey: unlocks.set_own_key,
     commands.DeletePeer: life_cycle.delete_peer,
     commands.Register: registration.register,
     commands.Hold: holding.hold,

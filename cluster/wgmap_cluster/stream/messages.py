@@ -87,6 +87,7 @@ class Lease(Message, frozen=True, tag=3):
     """From the replica: answers are authoritative until ``until`` (CLOCK_BOOTTIME seconds)."""
 
     until: float
+    unix_offset_s: float = 0.0  # from that clock to ``ClusterTime``
 
 
 class Removed(Message, frozen=True, tag=15):

@@ -9,9 +9,10 @@ from pydantic import Field
 from typing_extensions import TypedDict
 
 from wgmap_cluster.admin.api.caller import ROOT, Caller
-from wgmap_cluster.admin.api.fields import Number, TenantRef, format_time
+from wgmap_cluster.admin.api.fields import Number, TenantRef
 from wgmap_cluster.admin.api.paging import DEFAULT_PAGE_SIZE, ROWS_PER_BATCH, Page, PageSize
 from wgmap_cluster.admin.api.route import Route
+from wgmap_cluster.state.changes import format_time
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Audit, Author, Role
 

@@ -23,10 +23,11 @@ from wgmap.errors import GoneError, UnavailableError
 from wgmap.identifiers import TenantId
 from wgmap_cluster.admin.api.barrier import ReadBarrier
 from wgmap_cluster.admin.api.caller import ROOT, Caller
-from wgmap_cluster.admin.api.fields import TenantRef, format_time
+from wgmap_cluster.admin.api.fields import TenantRef
 from wgmap_cluster.admin.api.route import JSON_LINES, Chunks, Route
 from wgmap_cluster.admin.feed import Feed
 from wgmap_cluster.log.interface import LogStatus, OperatorsLog
+from wgmap_cluster.state.changes import format_time
 from wgmap_cluster.state.commands import Origin
 from wgmap_cluster.state.events import MAX_EVENTS
 from wgmap_cluster.state.machine import Machine

@@ -39,6 +39,7 @@ from wgmap_cluster.state.commands import (
     RefusedError,
     Revoke,
     SetSuspended,
+    SetUnlock,
     SuspendTenant,
     Withdraw,
     decode,
@@ -65,6 +66,7 @@ _ERRORS: dict[Reason, type[WgmapError]] = {
     Reason.INVITATIONS: LimitError,
     Reason.LOCKED: ForbiddenError,
     Reason.CHANGEOVER: ForbiddenError,
+    Reason.OLD_SIGN_IN: ForbiddenError,
     Reason.MANAGED: ForbiddenError,
     Reason.TENANT_SUSPENDED: ForbiddenError,
     Reason.CHANGED: ChangedError,
@@ -163,6 +165,8 @@ def error_for(refused: Refused) -> WgmapError:
 def _ends_access(command: Command) -> bool:
     if isinstance(command, SetSuspended | SuspendTenant):
         return command.suspended
+    if isinstance(command, SetUnlock):
+        return command.unlock is None
     return isinstance(command, Revoke | DeletePeer | Withdraw)
 
 

@@ -3,7 +3,8 @@
 import base64
 import re
 from collections.abc import Iterable
-from datetime import UTC, datetime
+from contextlib import suppress
+from datetime import datetime
 from typing import Annotated, TypeAlias
 
 from pydantic import AfterValidator, Field, PlainValidator, StringConstraints, WithJsonSchema
@@ -18,12 +19,16 @@ from wgmap_cluster.peer_config.device_file import MTU
 from wgmap_cluster.state.commands import Reason
 from wgmap_cluster.state.peer_spec import (
     DESCRIPTION_PATTERN,
+    MAX_ACCOUNT,
     MAX_CERTIFICATE_BYTES,
+    MAX_DEADLINE,
     MAX_DESCRIPTION,
     MAX_DNS_SERVERS,
+    normalize_owner,
 )
 from wgmap_cluster.state.prefixes import MAX_PREFIXES
 from wgmap_cluster.state.state import State
+from wgmap_cluster.state.unlocks import MAX_UNLOCK_DAYS
 
 Number: TypeAlias = Annotated[int, Field(ge=0, lt=1 << 63)]  # of a row or a sample
 Prefixes: TypeAlias = Annotated[tuple[NetworkField, ...], Field(max_length=MAX_PREFIXES)]
@@ -77,6 +82,32 @@ Description: TypeAlias = Annotated[
 ]
 
 
+# A value of an identity provider's claim. The empty text removes it.
+ClaimValue: TypeAlias = Annotated[
+    str,
+    StringConstraints(strict=True, strip_whitespace=True, max_length=MAX_ACCOUNT),
+    AfterValidator(_check_description),
+]
+Owner: TypeAlias = Annotated[ClaimValue, AfterValidator(normalize_owner)]
+
+
+def _parse_end(text: object) -> int:
+    if text == "":
+        return 0
+    with suppress(TypeError, ValueError):
+        time = datetime.fromisoformat(text)  # type: ignore[arg-type]  # TypeError is handled
+        if time.tzinfo and 1 <= time.timestamp() <= MAX_DEADLINE:
+            return int(time.timestamp())
+    raise ValueError("must be a time with its zone, such as 2027-01-15T18:00+01:00, before 2106")
+
+
+EndDate: TypeAlias = Annotated[
+    int,
+    PlainValidator(_parse_end),
+    WithJsonSchema({"description": "RFC 3339; the empty text removes it.", "type": "string"}),
+]
+
+
 def _decode_certificate(text: object) -> bytes:
     try:
         data = base64.b64decode(text, validate=True) if isinstance(text, str) else b""
@@ -105,6 +136,9 @@ def validity(max_days: int) -> AfterValidator:
     return AfterValidator(check)
 
 
+UnlockPeriod: TypeAlias = Annotated[int, Field(strict=True), validity(MAX_UNLOCK_DAYS)]
+
+
 def pack_prefixes(networks: Iterable[IPNetwork]) -> tuple[PackedPrefix, ...]:
     """Convert prefixes to the bytes that rows and commands hold."""
     return tuple(map(prefix_to_bytes, networks))
@@ -118,11 +152,6 @@ def format_prefixes(prefixes: Iterable[PackedPrefix]) -> list[str]:
 def format_key(key: bytes) -> str | None:
     """Encode a public key, a certificate or a data key's signed proof in base64; None if empty."""
     return base64.b64encode(key).decode() if key else None
-
-
-def format_time(unix_time: int) -> str:
-    """Convert a Unix time to RFC 3339."""
-    return datetime.fromtimestamp(unix_time, UTC).isoformat()
 
 
 def peer_name(state: State, number: PeerNumber) -> str:

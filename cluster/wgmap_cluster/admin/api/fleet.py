@@ -17,6 +17,7 @@ from wgmap_cluster.admin.fleet import (
     HOSTS_OFFLINE,
     HOSTS_ONLINE,
     UNHELD,
+    WITHOUT_DEADLINES,
     Fleet,
     group_facet,
 )
@@ -32,6 +33,7 @@ from wgmap_cluster.state.rows import DEFAULT_TENANT_ROW, Role
 from wgmap_cluster.stream.notes import ServerNote
 
 MAX_WARNINGS = 20  # of each kind
+MAX_OLD_GATEWAYS = 2000  # that one status examines
 _OMISSIONS: dict[Trouble, tuple[str, str]] = {  # the trouble in words, and where to see all
     "group_unheld": ("a group without a holder", "wgmap group list"),
     "pool_low": ("a pool that is almost empty", "wgmap tenant list --order pool_free"),
@@ -143,6 +145,7 @@ class FleetSummary:
             fix = f"add a range: wgmap tenant set {label} --pool PRESENT --pool NEW"
             warnings.append({"tenant": label, "what": what, "fix": fix})
         warnings += self._unsigned_warnings(tenant)
+        warnings += islice(self._deadline_warnings(tenant), MAX_WARNINGS)
         if tenant is None:
             warnings += self._omission_warnings()
             warnings += self._deletion_warnings()
@@ -184,6 +187,18 @@ class FleetSummary:
                     "invite those again with --replace (docs/reference/signing.md), or delete them"
                 )
                 yield {"tenant": label, "what": what, "fix": fix}
+
+    def _deadline_warnings(self, tenant: TenantId | None) -> Iterator[WarningView]:
+        """Warn of the gateways that get no device with a deadline, as they would not keep it."""
+        state = self._machine.state
+        for member in self._fleet.first(WITHOUT_DEADLINES, tenant, MAX_OLD_GATEWAYS):
+            if state.groups.deadline_counts[member.spec.group]:
+                label = state.tenant_label(member.tenant)
+                what = (
+                    f"devices with an owner or an end date cannot connect to {member.name} of"
+                    f" tenant {label}, because its release keeps no deadlines"
+                )
+                yield {"tenant": label, "what": what, "fix": "upgrade wgmap on that gateway"}
 
     def _deletion_warnings(self) -> Iterator[WarningView]:
         """Warn of the tenants whose deletion is under way, or was interrupted."""

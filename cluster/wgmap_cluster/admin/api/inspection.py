@@ -17,6 +17,7 @@ from wgmap.addresses import Endpoint
 from wgmap.clock import now
 from wgmap.config import NameField
 from wgmap.errors import ConfigError
+from wgmap.protocol.devices import is_same_place
 from wgmap.protocol.inspection import (
     Answer,
     DeviceAnswer,
@@ -33,10 +34,10 @@ from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.responders import Responders
 from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.state.machine import Machine
-from wgmap_cluster.state.rows import Peer, Role
+from wgmap_cluster.state.rows import Peer, Role, Unlock
 from wgmap_cluster.state.state import State
 from wgmap_cluster.stream.messages import InspectionQuery, InspectionReply
-from wgmap_cluster.stream.notes import connected_notes
+from wgmap_cluster.stream.notes import ClusterTime, connected_notes
 
 PINGS = 20
 # Between the queries for an answer. The first three go only to this server's own responder.
@@ -87,6 +88,7 @@ class Inspection:
         self._name = server_name
         self._machine = machine
         self._log = log
+        self._time = ClusterTime(log)
         self._responders = responders
 
     def routes(self) -> list[Route]:
@@ -114,16 +116,26 @@ class Inspection:
         if agent is None:
             return view
         if peer.spec.is_device:
-            pings = PINGS if measure else 0
+            is_locked = peer.spec.owner and not peer.unlock_at(self._time.unix_time())
+            pings = PINGS if measure and not is_locked else 0
             question: Question = DeviceQuestion(nonce, peer.spec.device_key, peer.name, pings)
         else:
             question = HostQuestion(nonce)
         answer = await self._ask(agent, question, caller)
         if isinstance(answer, DeviceAnswer) and peer.spec.is_device:
-            return {**_with_device(view, answer), "reported_by": agent.name}
+            view = _with_device(view, answer)
+            view["problems"] += _unlock_problems(peer.unlock_at(self._time.unix_time()), answer)
+            return {**view, "reported_by": agent.name}
         if isinstance(answer, HostAnswer) and peer.spec.is_host:
             return {**_with_host(view, answer, state, peer), "reported_by": agent.name}
         return view
+
+    async def ask_gateway(self, device: Peer, caller: Caller) -> DeviceAnswer | None:
+        """Return what a device's gateway sees now, or None if that does not answer."""
+        agent = _agent_for(self._machine.state, device)
+        question = DeviceQuestion(secrets.randbits(63), device.spec.device_key, device.name, 0)
+        answer = await self._ask(agent, question, caller) if agent else None
+        return answer if isinstance(answer, DeviceAnswer) else None
 
     async def _ask(self, agent: Peer, question: Question, caller: Caller) -> Answer | None:
         query = InspectionQuery(0, agent.number, question)
@@ -232,6 +244,22 @@ def _handshake_problems(answer: DeviceAnswer) -> Iterator[str]:
     if answer.strangers and not (answer.is_connected or answer.failing or answer.refused):
         places = "; ".join(map(_last, answer.strangers))
         yield f"the gateway gets handshakes with unknown keys, as of a replaced file: {places}"
+
+
+def source_of(answer: DeviceAnswer | None) -> bytes | None:
+    """Return the packed address from which a device is connected, if it is."""
+    return (
+        answer.source if answer and answer.is_connected and len(answer.source) in (4, 16) else None
+    )
+
+
+def _unlock_problems(unlock: Unlock | None, answer: DeviceAnswer) -> Iterator[str]:
+    source = source_of(answer)
+    if unlock and source and not is_same_place(source, unlock.address):
+        yield (
+            f"it is unlocked for {ip_address(unlock.address)}, but connects from"
+            f" {ip_address(source)}: unlock it again, if that is where its owner is"
+        )
 
 
 def _ping_problems(ping: PingView | None) -> Iterator[str]:

@@ -84,7 +84,7 @@ class InvitedView(TypedDict):
 
     id: str
     invitation: str  # the secret text for the host, which is shown only this once
-    valid_s: int  # less than requested if the token expires earlier
+    valid_s: int  # less than requested if the token or the access ends earlier
 
 
 class Invitations:
@@ -142,6 +142,8 @@ class Invitations:
         token = state.token(origin.token) if origin.token else None
         if token is not None and token.expires_at is not None:
             valid_s = min(valid_s, max(token.expires_at - wall_s, 0))
+        if body.until:
+            valid_s = min(valid_s, max(body.until - wall_s, 0))
         tunnels = min(body.uses, MAX_TUNNELS)
         control_network = int.from_bytes(state.cluster.control_prefix[1:9])
         invitation = joining.Invitation(

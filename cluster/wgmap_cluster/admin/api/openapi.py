@@ -136,7 +136,7 @@ def _operation(route: Route, schemas: Json) -> Json:
     operation: Json = {
         "operationId": route.function.__name__,
         "summary": summary,
-        "x-role": route.role.name.lower(),
+        "x-role": route.audience,
         "x-tenants": route.is_for_tenants,
         "parameters": [*_parameters(route), *_headers(route), *_machine_headers(route)],
         "responses": _responses(route, schemas),

@@ -334,7 +334,9 @@ class Policies:
             "exception": None,
             "nearest": [],
         }
-        obstacles = _obstacles(self._machine.state, number, ends, to_internet=bool(exit_node))
+        obstacles = _obstacles(
+            self._machine.state, number, ends, self._time.unix_time(), to_internet=bool(exit_node)
+        )
         if obstacle := next(obstacles, None):
             return {**view, "allowed": False, "exception": obstacle}
         if policy is None or ends[0].name == ends[1].name:
@@ -434,7 +436,12 @@ def _peer_by_dns_name(state: State, tenant: TenantId, name: str) -> Peer | None:
 
 
 def _obstacles(
-    state: State, tenant: TenantId, ends: tuple[PeerEnd, PeerEnd], *, to_internet: bool
+    state: State,
+    tenant: TenantId,
+    ends: tuple[PeerEnd, PeerEnd],
+    unix_time: float,
+    *,
+    to_internet: bool,
 ) -> Iterator[str]:
     """Yield what stops a connection whatever the rules say."""
     if state.is_suspended(tenant):
@@ -442,6 +449,10 @@ def _obstacles(
     for peer in filter(None, (state.peer(end.name, tenant) for end in ends)):
         if not peer.is_active:
             yield f"{peer.name} is suspended"
+        if peer.spec.has_ended(unix_time):
+            yield f"the end date of {peer.name} has come"
+        if peer.spec.owner and not peer.unlock_at(unix_time):
+            yield f"{peer.name} is locked"
         group = state.group_of(peer) if peer.spec.is_device else None
         if group is not None and not group.is_active:
             yield f"{group.name}, the gateway of {peer.name}, is suspended"

@@ -9,7 +9,7 @@ from typing_extensions import TypedDict
 
 from wgmap.clock import now
 from wgmap.config import NameField
-from wgmap.errors import UnavailableError
+from wgmap.errors import ConflictError, UnavailableError
 from wgmap.limits.token_bucket import Rate, RateLimiter
 from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.confirmations import Confirmations, ConfirmedView
@@ -22,6 +22,7 @@ from wgmap_cluster.state.commands import Command, DeletePeer, Origin, Revoke, Se
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Peer, Revocation, Role
 from wgmap_cluster.state.state import State
+from wgmap_cluster.stream.notes import ClusterTime
 
 MAX_TENANT_PREFIXES = 4000  # in one response, which is built without yielding
 MAX_REVOCATIONS = 1000  # in one response
@@ -62,8 +63,13 @@ class Revocations:
     """The handlers that end a peer's access or restore it, and that of /v1/revocations."""
 
     def __init__(
-        self, machine: Machine, confirmations: Confirmations, responders: Responders
+        self,
+        machine: Machine,
+        confirmations: Confirmations,
+        responders: Responders,
+        time: ClusterTime,
     ) -> None:
+        self._time = time
         self._responders = responders
         self._machine = machine
         self._confirmations = confirmations
@@ -102,6 +108,8 @@ class Revocations:
     ) -> AccessView:
         """Resume a suspended peer, which restores its access."""
         peer = self._find(caller, name, tenant)
+        if peer.spec.has_ended(self._time.unix_time()):
+            raise ConflictError(f"the end date of {peer.name} has come; first give it another")
         command = SetSuspended(peer.name, peer.tenant, False, origin, revision)
         return await self._execute(command, peer, caller)
 

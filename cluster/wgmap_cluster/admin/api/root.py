@@ -25,7 +25,9 @@ from wgmap_cluster.admin.api.history import History
 from wgmap_cluster.admin.api.imports import Imports
 from wgmap_cluster.admin.api.inspection import Inspection
 from wgmap_cluster.admin.api.invitations import Invitations
+from wgmap_cluster.admin.api.locks import Locks
 from wgmap_cluster.admin.api.mappings import Mappings
+from wgmap_cluster.admin.api.owners import Owners
 from wgmap_cluster.admin.api.peers import Peers
 from wgmap_cluster.admin.api.policies import Policies
 from wgmap_cluster.admin.api.revocations import Revocations
@@ -51,7 +53,7 @@ from wgmap_cluster.stream.notes import ClusterTime, ServerNote, connected_notes
 class AdminApi:
     """All resources, connected to the state machine and the log of one server."""
 
-    def __init__(  # noqa: PLR0913  # the parts of a server
+    def __init__(  # noqa: PLR0913, PLR0915  # the parts of a server
         self,
         config: ServerConfig,
         machine: Machine,
@@ -88,11 +90,12 @@ class AdminApi:
         )
         confirmations = Confirmations(machine, execute, self.status.collect_notes, staleness_s)
         responders = Responders(machine, log)
-        self.peers = Peers(machine, execute, self.fleet)
+        self.peers = Peers(machine, execute, self.fleet, self.time)
         self.groups = Groups(machine, self.peers, self.fleet)
         self.gateways = Gateways(machine, log, execute, self.fleet)
-        self.devices = Devices(machine, self.peers, self.fleet, self.gateways)
-        self.revocations = Revocations(machine, confirmations, responders)
+        owners_page = config.admin.users.page if config.admin.users else None
+        self.devices = Devices(machine, self.peers, self.fleet, self.gateways, owners_page)
+        self.revocations = Revocations(machine, confirmations, responders, self.time)
         self.mappings = Mappings(machine, log, staleness_s, self.fleet)
         self.tenants = Tenants(machine, log, execute, confirmations, self.fleet)
         self.erasure = Erasure(machine, execute)
@@ -105,6 +108,15 @@ class AdminApi:
         self.backups = Backups(config.server, machine, log, execute)
         self.usage = UsageReports(self.name, machine, log, responders)
         self.inspection = Inspection(self.name, machine, log, responders)
+        self.locks = Locks(
+            machine,
+            self.time,
+            execute,
+            confirmations=confirmations,
+            inspection=self.inspection,
+            peers=self.peers,
+        )
+        self.owners = Owners(machine, self.time, execute, self.inspection)
         self.imports = Imports(machine, execute, self.invitations)
         self.audit_trail = AuditTrail(machine)
         self.contacts = Contacts(self.name, machine, log, responders)
@@ -142,6 +154,8 @@ class AdminApi:
                 *self.events.with_positions(self.peers.routes()),
                 *self.events.with_positions(self.groups.routes()),
                 *self.devices.routes(),
+                *self.locks.routes(),
+                *self.owners.routes(),
                 *self.gateways.routes(),
                 *self.revocations.routes(),
                 *self.events.with_positions(self.mappings.routes()),

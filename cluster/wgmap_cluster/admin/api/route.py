@@ -7,6 +7,7 @@ the names of its parameters say where their values come from:
 - ``chunks``: the request's body as a stream of bytes;
 - ``origin``: the caller, for the audit trail;
 - ``caller``: the caller's rights. Only a handler with this parameter is open to tenants' tokens;
+- ``owner``: the owner of devices who has signed in. Such a handler is open to nobody else;
 - ``revision``: the value of If-Match (RFC 9110, 13.1.1), or None;
 - ``is_repetition``: whether the client says that another server may have made this change already;
 - ``last_event_id``: the value of Last-Event-ID, or None;
@@ -44,6 +45,7 @@ BYTES = "application/octet-stream"
 LAST_EVENT_ID = "Last-Event-ID"
 # 18 digits fit 63 bits. A proxy that compresses a response marks its ETag as weak.
 IF_MATCH = re.compile(r'^(?:(?:W/)?"([0-9]{1,18})"|\*)$')
+OWNERS_PATH = "/v1/my/"  # Below it, only the sign-ins of ``admin.users`` count.
 MAX_BODY_BYTES = 64 * 1024
 # These show a server's own view, so they wait for no other server. Without a quorum a server cannot
 # know that a token is still valid, and serves no other path to a token's user.
@@ -56,6 +58,7 @@ _SPECIAL_PARAMETERS = frozenset(
         "caller",
         "chunks",
         "origin",
+        "owner",
         "revision",
         "is_repetition",
         "last_event_id",
@@ -110,6 +113,16 @@ class Route:
     def is_for_tenants(self) -> bool:
         """Whether a token that is limited to one tenant may use the route."""
         return "caller" in self.hints
+
+    @property
+    def is_for_owners(self) -> bool:
+        """Whether the owners of devices may use the route, and nobody else."""
+        return "owner" in self.hints
+
+    @property
+    def audience(self) -> str:
+        """The lowest role that may use the route, or "owner"."""
+        return "owner" if self.is_for_owners else self.role.name.lower()
 
     def may_return(self, *kinds: type) -> bool:
         """Return whether the handler's return type has one of these classes, such as ``Page``."""

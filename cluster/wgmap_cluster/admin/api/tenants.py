@@ -20,11 +20,13 @@ from wgmap_cluster.admin.api.confirmations import Confirmations, ConfirmedView
 from wgmap_cluster.admin.api.executor import Execute, error_for
 from wgmap_cluster.admin.api.fields import (
     MAX_TENANT,
+    ClaimValue,
     Description,
     GatewayName,
     Prefixes,
     TenantName,
     TenantRef,
+    UnlockPeriod,
     format_prefixes,
     pack_prefixes,
 )
@@ -67,6 +69,7 @@ from wgmap_cluster.state.placements import can_be_placed, is_leaving
 from wgmap_cluster.state.quota import byte_limit, mapping_limit, peer_limit
 from wgmap_cluster.state.rows import Placement, Role, Tenant
 from wgmap_cluster.state.tenants import check_deletable, etag, merge
+from wgmap_cluster.state.unlocks import unlock_period_s
 from wgmap_cluster.stream.notes import ClusterTime
 
 # A deletion waits for the hosts to report their suspension: until none has done so for IDLE_WAIT_S,
@@ -115,6 +118,8 @@ class TenantChange(Section):
     gateway: GatewayName | None = None  # a shared gateway, "auto" for the emptiest, or "none"
     gateway_exit: StrictBool | None = None  # whether that forwards to the Internet for the tenant
     device_pool: Prefixes | None = None  # of its devices there; by default the overlay's last /24
+    users: ClaimValue | None = None  # the value of admin.users.tenant_claim for its owners
+    unlock_s: UnlockPeriod | None = None  # for how long a sign-in unlocks; by default 12 hours
 
     def command(self, number: TenantId | None, origin: Origin) -> SetTenant:
         """Return the command that makes these changes. A number of None adds a tenant."""
@@ -133,6 +138,8 @@ class TenantChange(Section):
             gateway=self.gateway,
             gateway_exit=self.gateway_exit,
             device_pool=None if self.device_pool is None else pack_prefixes(self.device_pool),
+            users=self.users,
+            unlock_s=self.unlock_s,
         )
 
 
@@ -175,6 +182,8 @@ class TenantView(TypedDict):
     gateway_exit: bool
     device_pool: list[str]  # the setting; its group has the pool that is in use
     handoff: HandoffView | None  # its link from that gateway to a router of the operator
+    users: str | None  # the organization whose people may sign in as owners
+    unlock_s: int
     etag: int  # new after every accepted write
 
 
@@ -534,5 +543,7 @@ class Tenants:
             "gateway_exit": row.gateway_exit,
             "device_pool": format_prefixes(row.device_pool),
             "handoff": handoffs.view(state, number),
+            "users": row.users or None,
+            "unlock_s": unlock_period_s(row),
             "etag": etag(row),
         }

@@ -14,11 +14,12 @@ from wgmap_cluster.admin import tokens
 from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.confirmations import Confirmations, ConfirmedView
 from wgmap_cluster.admin.api.executor import Execute
-from wgmap_cluster.admin.api.fields import GatewayName, SeatNumber, TenantRef, format_time, validity
+from wgmap_cluster.admin.api.fields import GatewayName, SeatNumber, TenantRef, validity
 from wgmap_cluster.admin.api.paging import Cursor, Page, PageSize, cut_page, scan
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.fleet import Fleet, SearchWords, search_text
 from wgmap_cluster.log.interface import OperatorsLog
+from wgmap_cluster.state.changes import format_time
 from wgmap_cluster.state.commands import (
     MAX_RESUMED,
     MAX_REWRITTEN_INVITATIONS,

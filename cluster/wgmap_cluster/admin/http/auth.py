@@ -2,7 +2,8 @@
 
 A bearer token is an API token, or the ID token of a person who has signed in with OpenID Connect.
 ``Guard`` finds the *principal*, the API token or person behind a request, and with it the caller's
-rights. ``routing`` decides whether those rights suffice.
+rights. ``routing`` decides whether those rights suffice. The path alone decides which provider's
+tokens count, so that of the owners of devices can never give a role.
 
 An unknown client can cause costly work: the check of an ID token's signature, and a *read barrier*,
 the wait for the log's latest entries in case a token is new. To limit both, a refusal ends its
@@ -25,7 +26,7 @@ from wgmap.limits.token_bucket import Rate, RateLimiter
 from wgmap_cluster.admin import tokens
 from wgmap_cluster.admin.api.caller import Caller
 from wgmap_cluster.admin.api.root import AdminApi
-from wgmap_cluster.admin.api.route import DIAGNOSTIC_PATHS
+from wgmap_cluster.admin.api.route import DIAGNOSTIC_PATHS, OWNERS_PATH
 from wgmap_cluster.admin.http import ui_files
 from wgmap_cluster.admin.http.connections import MAX_PER_TENANT, MAX_PER_TOKEN, Connections
 from wgmap_cluster.admin.http.routing import AUTHORIZE, CALLER, PRINCIPAL, problem
@@ -48,15 +49,22 @@ _LOG = Logger("admin")
 class Guard:
     """Authenticates requests over TCP. Only the web UI and the sign-in settings need no token."""
 
-    def __init__(self, api: AdminApi, connections: Connections, provider: Provider | None) -> None:
+    def __init__(
+        self,
+        api: AdminApi,
+        connections: Connections,
+        staff: Provider | None,
+        owners: Provider | None,
+    ) -> None:
         """Set up authentication and rate limits for API requests over TCP.
 
-        Without an OpenID Connect ``provider``, only API tokens are accepted.
+        Without an OpenID Connect provider for the ``staff``, only API tokens give a role.
         """
         self._machine = api.machine
         self._is_current = api.is_current
         self._barrier = api.barrier
-        self._provider = provider
+        self._staff = staff
+        self._owners = owners
         self._connections = connections
         self._requests = RateLimiter(REQUESTS)
         self._tenant_requests = RateLimiter(TENANT_REQUESTS)
@@ -70,14 +78,16 @@ class Guard:
     async def authenticate(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         """Record the name and rights of the request's token and call the handler, or refuse."""
         self._connections.begin(request)
+        is_for_owners = request.path.startswith((OWNERS_PATH, ui_files.OWNERS_PAGE))
+        provider = self._owners if is_for_owners else self._staff
         if ui_files.is_requested(request):
-            return await ui_files.send(request, self._provider.origins if self._provider else ())
-        if request.method == "GET" and request.path == SETTINGS_PATH:
-            return web.json_response(
-                await self._provider.client_settings() if self._provider else None
-            )
+            return await ui_files.send(request, provider.origins if provider else ())
+        if request.method == "GET" and request.path in (SETTINGS_PATH, f"/my{SETTINGS_PATH}"):
+            return web.json_response(await provider.client_settings() if provider else None)
+        if request.method == "GET" and f"{request.path}/" == ui_files.OWNERS_PAGE:
+            return web.Response(status=HTTPStatus.FOUND, headers={"Location": "my/"})
         try:
-            principal = await self._identify(request)
+            principal = await self._identify(request, provider)
         except TokenError as error:
             return self._unauthorized(request, str(error))
         if tokens.has_expired(principal, self._time.unix_time()):
@@ -103,27 +113,27 @@ class Guard:
                 return await handler(request)
             return await self._meter.run(principal.tenant, handler(request))
 
-    async def _identify(self, request: web.Request) -> Principal:
+    async def _identify(self, request: web.Request, provider: Provider | None) -> Principal:
         """Return the request's principal. Retry after a read barrier, as the token may be new."""
         text = tokens.bearer_token(request.headers)
         index = self._machine.index
         try:
-            return await self._find_principal(text)
+            return await self._find_principal(text, provider)
         except TokenError:
             if text and self._allows_failure(request):
                 await self._barrier.attempt()
             if self._machine.index == index:
                 raise
-        return await self._find_principal(text)
+        return await self._find_principal(text, provider)
 
-    async def _find_principal(self, text: str) -> Principal:
+    async def _find_principal(self, text: str, provider: Provider | None) -> Principal:
         """Return a token's principal, even if expired. Raises TokenError or UnavailableError."""
-        if self._provider is not None and id_tokens.is_id_token(text):
+        if provider is not None and id_tokens.is_id_token(text):
             try:
-                return self._verify(text, self._provider)
+                return self._verify(text, provider)
             except id_tokens.UnknownKeyError:
-                await self._provider.refresh()
-                return self._verify(text, self._provider)
+                await provider.refresh()
+                return self._verify(text, provider)
         token = tokens.find(self._machine.state.tokens, text)
         if token is None:
             raise TokenError("needs a valid bearer token")

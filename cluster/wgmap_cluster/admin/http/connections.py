@@ -226,9 +226,8 @@ class Connections(Acceptor[Connection]):
             return True
         self._forget_finished()
         principals = (other.principal for other in self._open.values() if other is not connection)
-        names = [
-            other.operator for other in principals if other and other.tenant == principal.tenant
-        ]
+        party = _party(principal)
+        names = [other.operator for other in principals if other and _party(other) == party]
         if names.count(principal.operator) >= MAX_PER_TOKEN:
             return False
         if principal.tenant is not None and len(names) >= MAX_PER_TENANT:
@@ -314,6 +313,11 @@ class Connections(Acceptor[Connection]):
 
 def _is_chunked(request: web.Request) -> bool:
     return request.body_exists and request.content_length is None
+
+
+def _party(principal: tokens.Principal) -> tuple[int | None, bool]:
+    """Return the key of a quota. Owners have their own, so that they cannot shut out the staff."""
+    return principal.tenant, isinstance(principal, tokens.Person) and principal.is_owner
 
 
 def _request_bytes(request: web.Request) -> int:

@@ -136,7 +136,10 @@ async def _pass_barrier(route: Route, barrier: ReadBarrier, caller: Caller) -> b
 def _check_rights(route: Route, request: web.Request) -> None:
     """Raise ForbiddenError unless the caller may use a route."""
     caller = request[CALLER]
-    if _has_role(route, request) and (route.is_for_tenants or not caller.is_tenant):
+    if route.is_for_owners != _is_owner(request):
+        raise ForbiddenError("the owners of devices, and nobody else, use the routes below /v1/my")
+    is_open = route.is_for_tenants or not caller.is_tenant
+    if route.is_for_owners or (is_open and _has_role(route, request)):
         return
     if request.app[LOG_LIMIT].allows(caller.tenant, now()):
         _LOG.warning("refused", caller=_caller_name(request), method=route.method, path=route.path)
@@ -147,6 +150,11 @@ def _check_rights(route: Route, request: web.Request) -> None:
     raise ForbiddenError(
         f"needs the role {route.role.name.lower()}, not {caller.role.name.lower()}"
     )
+
+
+def _is_owner(request: web.Request) -> bool:
+    principal = request.get(PRINCIPAL)
+    return isinstance(principal, Person) and principal.is_owner
 
 
 def _has_role(route: Route, request: web.Request) -> bool:
@@ -178,6 +186,8 @@ async def _special_arguments(route: Route, request: web.Request) -> dict[str, An
     arguments: dict[str, Any] = {}
     if "caller" in route.hints:
         arguments["caller"] = request[CALLER]
+    if route.is_for_owners:
+        arguments["owner"] = request[PRINCIPAL]
     if "chunks" in route.hints:
         arguments["chunks"] = _stream_body(request)
     arguments |= _header_arguments(route, request)
@@ -229,6 +239,7 @@ def _origin(request: web.Request) -> Origin:
         token=principal.id if isinstance(principal, Token) else None,
         person=principal.id if isinstance(principal, Person) else None,
         role=request[CALLER].role,
+        by_owner=_is_owner(request),
     )
 
 

@@ -70,7 +70,8 @@ class AdminServer:
         self._tcp: tuple[TlsCertificate, Port] | None = None
         if tcp is not None and tcp.listen is not None and tcp.certificate is not None:
             self._tcp = TlsCertificate(tcp.certificate, tcp.tls), Port("admin.listen", tcp.listen)
-        self._provider = Provider(tcp.oidc) if tcp and tcp.oidc else None
+        self._staff = Provider(tcp.oidc) if tcp and tcp.oidc else None
+        self._owners = Provider(tcp.users) if tcp and tcp.users else None
         self._cleanup = AsyncExitStack()  # stops everything in the reverse order of starting
 
     async def start(self) -> None:
@@ -104,9 +105,9 @@ class AdminServer:
         self._api.status.watch(port)
         connections = Connections(self._api.machine, self._api.meter, self._api.time)
         cleanup.callback(connections.close_waiting)
-        if self._provider is not None:
-            cleanup.callback(asyncio.create_task(self._provider.run()).cancel)
-        guard = Guard(self._api, connections, self._provider)
+        for provider in filter(None, (self._staff, self._owners)):
+            cleanup.callback(asyncio.create_task(provider.run()).cancel)
+        guard = Guard(self._api, connections, self._staff, self._owners)
         runner = await self._start_runner(cleanup, guard)
 
         async def serve() -> None:

@@ -15,6 +15,12 @@ FILES = {f"/{file.name}": file for file in FOLDER.iterdir()} | {
     "/qrcode-generator.js": QR_ENCODER,
     "/diff.js": DIFF_LIBRARY,
 }
+# The owners' page has all its files below one path, so that a proxy can publish only that.
+OWNERS_PAGE = "/my/"
+FILES |= {
+    f"{OWNERS_PAGE}{path[1:]}": file for path, file in FILES.items() if file.suffix != ".html"
+}
+FILES[OWNERS_PAGE] = FILES.pop("/my.html")
 TYPES = {".html": "text/html", ".css": "text/css", ".js": "text/javascript"}
 # This forbids foreign resources, inline scripts and styles, and framing.
 POLICY = (

@@ -38,7 +38,7 @@ def parse_object(body: bytes) -> dict[str, Any]:
 def parse(document: dict[str, object], issuer: str) -> Endpoints:
     """Check a provider's discovery document, and return its endpoint URLs; raises ValueError."""
     if document.get("issuer") != issuer:
-        raise ValueError(f"it calls itself {document.get('issuer')!r:.200}; see admin.oidc.issuer")
+        raise ValueError(f"it calls itself {document.get('issuer')!r:.200}; see the setting issuer")
     urls = {}
     for name in Endpoints._fields:
         url = document.get(name)

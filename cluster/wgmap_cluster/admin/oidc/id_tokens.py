@@ -11,8 +11,9 @@ from typing import Any, TypeAlias
 import jwt
 
 from wgmap_cluster.admin.tokens import ROLES, Person, TokenError
-from wgmap_cluster.config import OidcRole, OidcSection
+from wgmap_cluster.config import OidcRole, OidcSection, ProviderSection, UsersSection
 from wgmap_cluster.state.commands import MAX_PERSON_BYTES, PersonId
+from wgmap_cluster.state.rows import Role, Tenant
 from wgmap_cluster.state.state import State
 
 ALGORITHMS = ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "EdDSA")
@@ -47,7 +48,9 @@ def parse_keys(document: Mapping[str, Any]) -> Keys:
     return keys
 
 
-def verify(text: str, keys: Keys, config: OidcSection, state: State, unix_time: float) -> Person:
+def verify(
+    text: str, keys: Keys, config: OidcSection | UsersSection, state: State, unix_time: float
+) -> Person:
     """Verify an ID token, and return the signed-in person with role and tenant. Raises TokenError.
 
     An expired token is not refused here: the caller must check the result's expiry.
@@ -56,9 +59,11 @@ def verify(text: str, keys: Keys, config: OidcSection, state: State, unix_time: 
     audiences = claims["aud"] if isinstance(claims["aud"], list) else [claims["aud"]]
     recipients = [claims["azp"]] if "azp" in claims else audiences
     if recipients != [config.client_id]:
-        raise TokenError("the ID token was given to another client than admin.oidc.client_id")
+        raise TokenError(f"the ID token was given to another client than {config.client_id}")
     expires_at = _expiry(claims, unix_time)
-    name = _name(claims, config.name_claim)
+    if isinstance(config, UsersSection):
+        return _owner(claims, config, state, expires_at)
+    name = _name(claims, config.name_claim, "admin.oidc")
     rule = _find_rule(name, claims, config.roles)
     if rule.tenant is None:
         return Person(PersonId(name, role=ROLES[rule.role]), expires_at)
@@ -73,7 +78,41 @@ def verify(text: str, keys: Keys, config: OidcSection, state: State, unix_time: 
     return Person(person, expires_at)
 
 
-def _signed_claims(text: str, keys: Keys, config: OidcSection) -> Claims:
+def _owner(claims: Claims, config: UsersSection, state: State, expires_at: int) -> Person:
+    """Return the owner of devices for a token that proves a second factor. Raises TokenError."""
+    name = _name(claims, config.name_claim, "admin.users")
+    claim, value = ("acr", config.acr) if config.acr else ("amr", config.amr)
+    if value not in _values(claims, claim):
+        raise TokenError(f"{name} has used no second factor: the claim {claim} lacks {value}")
+    # A refreshed token keeps this time, so it extends no unlock.
+    signed_in_at = claims.get("auth_time")
+    if type(signed_in_at) is not int or not 0 < signed_in_at <= int(claims["iat"]) + MAX_SKEW_S:
+        raise TokenError("the ID token lacks a valid claim auth_time")
+    tenant = _tenant_of_owner(name, _values(claims, config.tenant_claim), state)
+    person = PersonId(
+        name, tenant.number, tenant.first_audit, min(Role)
+    )  # That one opens no route.
+    return Person(person, expires_at, max(1, min(signed_in_at, int(claims["iat"]))))
+
+
+def _tenant_of_owner(name: str, organizations: Sequence[str], state: State) -> Tenant:
+    numbers = {state.tenant_of_users.get(each) for each in organizations}
+    tenants = [state.tenants[number] for number in numbers if number is not None]
+    if len(tenants) > 1:
+        raise TokenError(f"{name} is in several organizations; choose one when you sign in")
+    if not tenants:
+        raise TokenError(f"{name} is in no organization that has devices here; ask your help desk")
+    return tenants[0]
+
+
+def _values(claims: Claims, name: str) -> list[str]:
+    """Return a claim's text, the texts of its list, or the keys of its object."""
+    value = _claim(claims, name)
+    values = value if isinstance(value, list | dict) else [value]
+    return [each for each in values if isinstance(each, str)]
+
+
+def _signed_claims(text: str, keys: Keys, config: ProviderSection) -> Claims:
     try:
         key = _select_key(jwt.get_unverified_header(text), keys)
         return jwt.decode(
@@ -152,11 +191,11 @@ def _is_withheld(claims: Claims, name: str) -> bool:
     return name not in claims and isinstance(distributed, dict) and name in distributed
 
 
-def _name(claims: Claims, claim: str) -> str:
+def _name(claims: Claims, claim: str, section: str) -> str:
     name = _claim(claims, claim)
     if not isinstance(name, str) or not name:
         absence = _describe_absence(claims, claim)
-        raise TokenError(f"the ID token {absence}; see admin.oidc.name_claim")
+        raise TokenError(f"the ID token {absence}; see {section}.name_claim")
     if not name.isprintable() or len(name.encode()) > MAX_PERSON_BYTES:
         raise TokenError(f"the {claim} must be printable, in at most {MAX_PERSON_BYTES} bytes")
     return name

@@ -16,7 +16,7 @@ from wgmap.daemon.log import Logger
 from wgmap.errors import UnavailableError
 from wgmap.limits.token_bucket import Rate, RateLimiter
 from wgmap_cluster.admin.oidc import discovery, id_tokens
-from wgmap_cluster.config import OidcSection
+from wgmap_cluster.config import OidcSection, UsersSection
 
 REFRESH_S = 300.0  # A key that the provider withdraws stays valid for this long.
 MAX_KEY_AGE_S = 86_400.0  # Otherwise a thief of a key could keep it valid by blocking the provider.
@@ -28,7 +28,7 @@ _LOG = Logger("admin.oidc")
 class Provider:
     """A server's cache of the OpenID Connect provider's endpoints and signing keys."""
 
-    def __init__(self, config: OidcSection) -> None:
+    def __init__(self, config: OidcSection | UsersSection) -> None:
         self.config = config
         self._endpoints: discovery.Endpoints | None = None
         self._keys: id_tokens.Keys = {}
@@ -55,7 +55,9 @@ class Provider:
         if self._endpoints is None:
             await self.refresh()
         assert self._endpoints is not None, "a fetch has succeeded"
+        acr = self.config.acr if isinstance(self.config, UsersSection) else None
         return {
+            **({"acr_values": acr} if acr else {}),
             "issuer": self.config.issuer,
             "client_id": self.config.client_id,
             "scope": " ".join(dict.fromkeys(("openid", *self.config.scopes))),
@@ -88,7 +90,7 @@ class Provider:
                 await asyncio.wait_for(self._fetch(), FETCH_TIMEOUT_S)
             except (OSError, ValueError, aiohttp.ClientError) as error:
                 reason = str(error) or "no answer in time"
-                _LOG.warning("no keys from the provider", reason=reason)
+                _LOG.warning("no keys from the provider", issuer=self.config.issuer, reason=reason)
             else:
                 self._has_failed = False
 
@@ -97,7 +99,7 @@ class Provider:
         try:
             tls = await asyncio.to_thread(ssl.create_default_context, cafile=self.config.ca)
         except OSError as error:
-            raise ValueError(f"admin.oidc.ca: {error}") from error
+            raise ValueError(f"the file of ca: {error}") from error
         async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=tls)) as session:
             endpoints = discovery.parse(await _get(session, discovery.document_url(issuer)), issuer)
             self._keys = id_tokens.parse_keys(await _get(session, endpoints.jwks_uri))

@@ -1,24 +1,17 @@
 // The dialogs that add a device, replace its key and show its WireGuard config.
-//
-// The key pair is generated in the browser. Only the public key is sent; the private key is
-// discarded when the dialog closes.
 
 import { change, get, peerPath, tenantPath } from "./api.js";
-import { closed, outcome, tell, tellSecret } from "./dialogs.js";
+import { generateKeyPair, reveal, withOwnFile } from "./device_file.js";
+import { outcome, tell, warnings } from "./dialogs.js";
 import { make, select, splitWords } from "./dom.js";
-import { bodyOf, checkbox, checkField, field, listInput, pair, textInput } from "./fields.js";
+import { bodyOf, checkbox, checkField, field, listInput, pair, textInput, untilField } from "./fields.js";
 import { ask } from "./forms.js";
-import { qrCode } from "./qr_code.js";
+import { ownerField } from "./locks.js";
 import * as session from "./session.js";
 import { isInSignedTenant, signingAdvice, unlessSigned } from "./signing.js";
 import { tenantField } from "./tenant_input.js";
 
-const KEEPALIVE_S = 25;
 const SHARED = "shared gateway"; // the choice that leaves it to the servers; no name has a space
-const WORD = /^[\w.:/+=[\]-]+$/; // an address, prefix, name, key or endpoint
-const NO_X25519 =
-  "This browser cannot make a WireGuard key, because it lacks X25519 in WebCrypto. Use a current browser or the" +
-  " command wgmap device, or let the device make a key pair and enter its public key.";
 
 // Return the button that adds a device, or null if the caller may not.
 export function addDeviceButton() {
@@ -73,16 +66,20 @@ function askForDevice(gateways) {
       field("Description", description),
       field("Tags", tags),
       field("Networks behind it", routes, "For a router: its LAN, which must be inside the tenant's overlay."),
+      ownerField(),
+      untilField(),
       key.element,
       ...dns.elements,
       checkField("Exit", exit, "send all of its traffic through the gateway"),
     ],
     verb: "Add",
-    submit: async () => {
+    submit: async (form) => {
       const { publicKey, privateKey } = await key.pair();
       const group = gateway.value === SHARED ? null : gateway.value;
-      const body = { ...bodyOf([name, description, tags, routes, exit]), key: publicKey, group, tenant, ...dns.choice() };
-      reveal(withOwnFile(await change("POST", "/v1/devices", body), body), privateKey);
+      const body = { ...bodyOf([name, description, tags, routes, exit, form.element.owner, form.element.until]), key: publicKey, group, tenant, ...dns.choice() };
+      const added = await change("POST", "/v1/devices", body);
+      if (privateKey === null || !added.owners_page) reveal(withOwnFile(added, body), privateKey);
+      else tell(added.name, make("p", {}, `${added.owner} gets the file, and unlocks it, at `, make("code", {}, added.owners_page)), ...warnings(added.warnings));
     },
   });
 }
@@ -161,63 +158,4 @@ function keyField(name) {
     element: field("Public key", input, "Only if the device has made its own key pair."),
     pair: () => (input.value.trim() ? { publicKey: input.value.trim(), privateKey: null } : (generated ??= generateKeyPair())),
   };
-}
-
-// Return both keys in WireGuard's base64.
-async function generateKeyPair() {
-  try {
-    const { privateKey } = await crypto.subtle.generateKey("X25519", true, ["deriveBits"]);
-    const { d, x } = await crypto.subtle.exportKey("jwk", privateKey); // RFC 8037
-    const [secret, publicKey] = [d, x].map((base64url) => `${base64url.replaceAll("-", "+").replaceAll("_", "/")}=`);
-    return { publicKey, privateKey: secret };
-  } catch {
-    throw new Error(NO_X25519);
-  }
-}
-
-// Return a device's name, and its config as device_file.py renders it. The server's own text is not
-// used, because wg-quick would run an injected PostUp line as root. `choice` is that of dnsField.
-// `options` are those to store for the device, or null if the operator has chosen nothing.
-function withOwnFile({ name, warnings, file, file_options: stored }, choice) {
-  const chosen = choice.no_dns ? [] : choice.dns;
-  const isRouter = file.routes?.length > 0;
-  const servers = chosen ?? stored.dns ?? (isRouter ? [] : [file.resolver]);
-  const lines = [
-    "[Interface]",
-    `Address = ${listOfWords(...file.addresses)}`,
-    ...(servers.length ? [`DNS = ${listOfWords(...servers, file.domain)}`] : []),
-    `MTU = ${listOfWords(stored.mtu)}`,
-    "",
-    "[Peer]",
-    `PublicKey = ${listOfWords(file.gateway_key)}`,
-    `Endpoint = ${listOfWords(file.endpoint)}`,
-    `AllowedIPs = ${listOfWords(...file.allowed_ips)}`,
-    `PersistentKeepalive = ${KEEPALIVE_S}`,
-  ];
-  const hints = servers.includes(file.resolver) ? [] : [`For the names of peers, forward the domain ${listOfWords(file.domain)} to ${listOfWords(file.resolver)}.`];
-  return { name, warnings, hints, options: chosen ? { ...stored, dns: chosen } : null, config: `${lines.join("\n")}\n` };
-}
-
-function listOfWords(...values) {
-  if (values.every((value) => WORD.test(value))) return values.join(", ");
-  throw new Error("No file is shown, because the server's answer is invalid. Check whether the server is compromised.");
-}
-
-function reveal({ name, config, warnings, hints }, privateKey, dnsButton = null) {
-  const file = privateKey === null ? config : config.replace("\n", `\nPrivateKey = ${privateKey}\n`);
-  const text = make("textarea", { id: "file", class: "mono", rows: 4, wrap: "off", readonly: true, "aria-label": "The file for wg-quick" }, file);
-  // The apps name the tunnel after the file, and an interface's name has 15 characters at most.
-  const download = `${name.slice(0, 15)}.conf`;
-  // A data URL would put the private key into the browser's list of downloads.
-  const href = URL.createObjectURL(new Blob([file], { type: "application/octet-stream" }));
-  const forget = () => URL.revokeObjectURL(href);
-  const link = make("a", { id: "download", download, href }, `Save as ${download}`);
-  const notices = [...warnings.map((notice) => outcome("warn", notice)), ...hints.map((hint) => make("p", { class: "soft" }, hint))];
-  if (privateKey === null) {
-    text.rows = 10;
-    tell(name, ...notices, link, text, make("p", { class: "soft" }, "The file lacks the line PrivateKey, which only the device has."), dnsButton).then(closed).then(forget);
-    return;
-  }
-  const warning = outcome("warn", "The private key is shown only this once. Whoever has the file or the code can connect.");
-  tellSecret(name, warning, ...notices, qrCode(file), link, text).then(closed).then(forget);
 }

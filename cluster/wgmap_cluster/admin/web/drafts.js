@@ -5,7 +5,7 @@ import * as session from "./session.js";
 export class Draft {
   // `subject` tells it from the caller's other drafts.
   constructor(...subject) {
-    this.key = `wgmap-draft ${JSON.stringify([session.rights.name, session.rights.tenant, ...subject])}`;
+    this.key = `wgmap-draft ${JSON.stringify([session.rights?.name, session.rights?.tenant, ...subject])}`;
   }
 
   // Return the saved value, or null.

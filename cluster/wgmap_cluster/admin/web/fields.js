@@ -1,6 +1,9 @@
 // The fields of forms. A control's name is that of its field in the API, so that a refusal finds its place.
 
 import { make, splitWords } from "./dom.js";
+import { EXAMPLES, localText, parseEnd } from "./times.js";
+
+const HOUR_S = 3600;
 
 let notes = 0;
 
@@ -34,6 +37,16 @@ export function numberInput(id, attributes = {}) {
   return make("input", { ...named(id), type: "number", min: 1, ...attributes });
 }
 
+// Return a field for a number of hours, whose value is in seconds.
+export function hoursInput(id, attributes = {}) {
+  return numberInput(id, { "data-hours": true, min: 0, step: "any", ...attributes });
+}
+
+export function untilField() {
+  const { timeZone } = Intl.DateTimeFormat().resolvedOptions();
+  return field("Access until", textInput("until", { placeholder: "no end" }), `Such as ${EXAMPLES}, in the zone ${timeZone}. A day is included.`);
+}
+
 export function checkbox(id, attributes = {}) {
   return make("input", { ...named(id), type: "checkbox", ...attributes });
 }
@@ -51,7 +64,13 @@ export function typedIn(control) {
   return control.type === "checkbox" ? control.checked : control.value;
 }
 
-// Put a value of the API, or a result of `typedIn`, into a control.
+// Put a value of the API into a control.
+export function fillFromApi(control, value) {
+  if ("hours" in control.dataset) fill(control, value / HOUR_S);
+  else fill(control, control.name === "until" && value ? localText(value) : value);
+}
+
+// Put a text, a list, or a result of `typedIn` into a control.
 export function fill(control, value) {
   if (control.type === "checkbox") control.checked = Boolean(value);
   else control.value = Array.isArray(value) ? value.join(control.type === "textarea" ? "\n" : " ") : (value ?? "");
@@ -65,6 +84,12 @@ export function bodyOf(controls) {
 
 function valueOf(control) {
   if (control.type === "checkbox") return control.checked;
+  if ("hours" in control.dataset) return Math.round(HOUR_S * control.value);
+  if (control.name === "until" && control.value.trim()) {
+    const end = new Date(parseEnd(control.value.trim()).setMilliseconds(0));
+    control.value = localText(end); // A repeated request must not count a duration anew.
+    return end.toISOString();
+  }
   if (control.type === "number") return Number(control.value);
   return "list" in control.dataset ? splitWords(control.value) : control.value.trim();
 }

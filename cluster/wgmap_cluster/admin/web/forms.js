@@ -3,7 +3,7 @@
 import { actions, close, closed, heading, outcome, show } from "./dialogs.js";
 import { make } from "./dom.js";
 import { Draft } from "./drafts.js";
-import { addNote, bodyOf, controlsOf, field, fill, removeNotes, textInput, typedIn } from "./fields.js";
+import { addNote, bodyOf, controlsOf, field, fill, fillFromApi, removeNotes, textInput, typedIn } from "./fields.js";
 import { explain } from "./refusals.js";
 import * as session from "./session.js";
 
@@ -20,7 +20,7 @@ class Form {
     const listeners = { onsubmit: (event) => this.onSubmit(event), oninput: () => this.onInput() };
     this.element = make("form", listeners, heading(title), parts, sure, this.failure, actions(this.cancel, this.button));
     this.controls = controlsOf(this.element);
-    for (const control of this.controls) if (control.name in values) fill(control, values[control.name]);
+    for (const control of this.controls) if (control.name in values) fillFromApi(control, values[control.name]);
     this.initial = new Map(this.controls.map((control) => [control, typedIn(control)]));
     this.draft = new Draft(title, session.chosen(), ...this.controls.map((control) => control.name));
     this.restoreDraft();
@@ -56,7 +56,7 @@ class Form {
     const mine = new Map(this.changed().map((control) => [control, typedIn(control)]));
     for (const control of this.controls) {
       const before = this.initial.get(control);
-      fill(control, values[control.name]);
+      fillFromApi(control, values[control.name]);
       this.initial.set(control, typedIn(control));
       if (!mine.has(control)) continue;
       if (![before, mine.get(control)].includes(typedIn(control))) this.noteTheirs(control);

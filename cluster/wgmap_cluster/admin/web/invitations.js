@@ -3,7 +3,7 @@
 import { change, get } from "./api.js";
 import { outcome, secretText, tellSecret } from "./dialogs.js";
 import { chip, counted, described, duration, make, mono, select, words } from "./dom.js";
-import { bodyOf, checkbox, checkField, field, listInput, numberInput, pair, textInput } from "./fields.js";
+import { bodyOf, checkbox, checkField, field, listInput, numberInput, pair, textInput, untilField } from "./fields.js";
 import { ask } from "./forms.js";
 import * as session from "./session.js";
 import { unlessSigned } from "./signing.js";
@@ -72,6 +72,7 @@ function invite() {
       field("Description", textInput("description", { dir: "auto" })),
       pair(field("Tags", listInput("tags", { placeholder: "site=berlin" })), field("Prefixes", listInput("prefixes", { placeholder: "from the pool" }))),
       pair(field("Number of hosts", numberInput("uses", { value: 1, required: true })), field("Valid for", validity)),
+      untilField(),
       checkField("Ephemeral", checkbox("ephemeral"), "delete the peer when its host has been gone for a day"),
       checkField("Replace", checkbox("replace"), "a new machine takes the place of the host of this name"),
     ],

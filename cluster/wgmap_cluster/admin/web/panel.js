@@ -6,6 +6,7 @@ import { rekey, showFile } from "./devices.js";
 import { outcome } from "./dialogs.js";
 import { facts, make, mono, number, update, words } from "./dom.js";
 import { inspection } from "./inspection.js";
+import { barrierChip, deadlineFacts, lock, unlock } from "./locks.js";
 import { confirm, edit } from "./peer_changes.js";
 import { statusChip } from "./peer_status.js";
 import { CONNECTIONS, lastSeen } from "./peers.js";
@@ -85,11 +86,12 @@ function content(peer) {
     ["offered routes", words(peer.offered_routes ?? [], "mono")],
     ["allowed endpoints", words(peer.allowed_endpoints, "mono")],
     ["suspended by", peer.locked ? "the cluster's operator" : null],
+    ...deadlineFacts(peer),
     ["ephemeral", peer.ephemeral ? "deleted when its host has been gone for a day" : null],
   ];
   return [
     top(peer.name),
-    make("div", { class: "status" }, statusChip(peer), make("span", { class: "soft" }, peer.kind)),
+    make("div", { class: "status" }, statusChip(peer), barrierChip(peer), make("span", { class: "soft" }, peer.kind)),
     make("div", { class: "actions" }, buttons(peer)),
     make("div", { class: "notices" }, alarms.filter(Boolean).map((text) => outcome("bad", text))),
     facts([
@@ -159,6 +161,7 @@ function buttons(peer) {
     if (!peer.revoked) {
       list.push(button("edit", "Edit", (now) => edit(now, () => fetchDetails(now), changed)));
       if (peer.kind === "device") list.push(button("rekey", "New key", (now) => rekey(now, changed)));
+      if (peer.owner) list.push(button("unlock", "Unlock", (now) => unlock(now, changed)), button("lock", "Lock", (now) => lock(now, changed)));
       list.push(peer.suspended ? step("resume", "Resume") : step("suspend", "Suspend"));
       list.push(step("revoke", "Revoke", "danger"));
     }

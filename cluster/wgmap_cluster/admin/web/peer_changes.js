@@ -6,8 +6,9 @@
 import { change, get, groupPath, peerPath } from "./api.js";
 import { confirmations, outcome, tell, warnings } from "./dialogs.js";
 import { facts, make, words } from "./dom.js";
-import { checkbox, checkField, field, listInput, pair, textInput } from "./fields.js";
+import { checkbox, checkField, field, listInput, pair, textInput, untilField } from "./fields.js";
 import { ask, askToEdit, DECLINED } from "./forms.js";
+import { ownerField } from "./locks.js";
 import { effects as cutPairs } from "./policy_changes.js";
 import * as session from "./session.js";
 import { isInSignedTenant, signingAdvice } from "./signing.js";
@@ -136,7 +137,7 @@ export function edit(peer, load, done) {
       field("Description", textInput("description", { dir: "auto" })),
       field("Prefixes", prefixes, PREFIX_HINTS[peer.kind] + offered),
       field("Tags", listInput("tags"), "WORD or KEY=VALUE, with spaces between them."),
-      ...(peer.kind === "group" ? ofGroup : []),
+      ...(peer.kind === "group" ? ofGroup : [peer.kind === "device" ? ownerField() : null, untilField()]),
       checkField("Exit", checkbox("exit", { disabled }), EXIT_HINTS[peer.kind]),
     ],
     row: peer,

@@ -6,6 +6,7 @@ import { counted, described, mono, number, relativeTime, select, splitWords, wor
 import { textInput } from "./fields.js";
 import { addGroupButton } from "./groups.js";
 import { inviteButton } from "./invitations.js";
+import { barrierChip } from "./locks.js";
 import { STATUS_LABELS, statusChip } from "./peer_status.js";
 import * as session from "./session.js";
 import { List, tenantColumn } from "./tables.js";
@@ -24,7 +25,7 @@ export function lastSeen(peer) {
 function details(peer) {
   const membership = peer.group && `${peer.kind === "device" ? "device of" : "member of"} ${peer.group}`;
   const connection = peer.status === "online" && CONNECTIONS[peer.connection]; // A mapping outlasts its host by hours.
-  const texts = [peer.kind === "group" && "group", connection, membership, peer.version && `agent ${peer.version}`];
+  const texts = [peer.kind === "group" && "group", connection, membership, peer.owner, peer.version && `agent ${peer.version}`];
   return words(texts.filter(Boolean), "soft");
 }
 
@@ -34,7 +35,7 @@ export class Peers extends List {
     const columns = [
       ["Name", (peer) => described(peer.name, peer.description), "name"],
       ...tenantColumn(),
-      ["State", statusChip, "bare"],
+      ["State", (peer) => [statusChip(peer), " ", barrierChip(peer)], "bare"],
       ["DNS name", (peer) => mono(peer.dns_name), "bare line dns"],
       ["Prefixes", (peer) => words(peer.prefixes, "mono", MAX_WORDS), "bare line"],
       ["Tags", (peer) => words(peer.tags, "tag", MAX_WORDS), "bare line"],

@@ -3,7 +3,7 @@
 addEventListener(
   "error",
   (event) => {
-    if (event.target.src !== new URL("app.js", location).href) return;
+    if (event.target.type !== "module") return;
     const tries = Number(sessionStorage.getItem("reloads"));
     sessionStorage.setItem("reloads", tries + 1);
     setTimeout(() => location.reload(), 1000 * 2 ** Math.min(tries, 6));

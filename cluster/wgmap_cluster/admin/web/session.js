@@ -7,7 +7,7 @@ import { get, page } from "./api.js";
 
 export const DEFAULT_TENANT = "default";
 
-export let rights = null; // the response of /v1/whoami
+export let rights = null; // the response of /v1/whoami; the owners' page has none
 export let seesSeveral = false; // whether the caller sees more than one tenant
 let isSuspended = false; // whether the caller is limited to a suspended tenant
 
@@ -37,7 +37,7 @@ export function isAdmin() {
 
 // Return the name of the tenant to which the views are limited, or null for all.
 export function chosen() {
-  return rights.tenant ?? (address.get("tenant") || null);
+  return rights?.tenant ?? (address.get("tenant") || null);
 }
 
 // Return the chosen tenant or else the only one, or null if the caller has yet to choose.

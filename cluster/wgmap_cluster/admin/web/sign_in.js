@@ -1,57 +1,23 @@
-// Signing in and out: with an API token, or at the company's OpenID Connect provider by the code flow with PKCE (RFC 7636).
-//
-// The page gets the ID token from the provider itself, and sends it to the server as a bearer
-// token. Only this tab stores it.
+// The staff's sign-in dialog: with an API token, or at the company's OpenID Connect provider.
 
 import * as api from "./api.js";
 import * as dialogs from "./dialogs.js";
 import { make } from "./dom.js";
-
-const ATTEMPT_KEY = "wgmap-attempt"; // the secrets of a sign-in, while the tab is at the provider
-const RENEWAL_KEY = "wgmap-renewal"; // the refresh token, and the time to use it
-const ASK_AGAIN_KEY = "wgmap-ask-again"; // Without it, the provider would silently sign the last person in again.
-const RENEW_AFTER = 0.8; // of a token's lifetime
-const MAX_RENEW_AFTER_S = 3600;
-const MAX_ID_TOKEN_KB = 16; // as in oidc/discovery.py
-const TIMEOUT_MS = 10_000;
-const RETRY_MS = 15_000;
-const PAGE = location.origin + location.pathname; // the redirect URI
+import * as oidc from "./oidc.js";
 
 let asking = null;
-let renewing = null;
 let failure = null; // the error of the redirect back from the provider
 
 // Complete a sign-in after the redirect from the provider, and handle refused tokens from now on.
 // `hasData` tells whether the page shows any.
 export async function start(hasData) {
   api.onSignIn((needsLink, refusal) => (asking ??= ask(needsLink, refusal, hasData).then(() => (asking = null))));
-  api.beforeRequests(() => (renewing ??= renewIfDue().finally(() => (renewing = null))));
-  const answer = new URLSearchParams(location.search);
-  if (answer.has("state")) await complete(answer).catch((error) => (failure = error.message));
+  failure = await oidc.start();
 }
 
 export function offerSignOut() {
-  document.querySelector("header").append(make("button", { id: "sign-out", class: "quiet", type: "button", onclick: signOut }, "Sign out"));
+  document.querySelector("header").append(make("button", { id: "sign-out", class: "quiet", type: "button", onclick: oidc.signOut }, "Sign out"));
 }
-
-async function signOut() {
-  const renewal = stored(RENEWAL_KEY);
-  sessionStorage.clear();
-  store(ASK_AGAIN_KEY, true);
-  document.body.style.display = "none"; // The provider may be slow to answer.
-  if (renewal) await revoke(renewal);
-  location.reload();
-}
-
-// Revoke the refresh token (RFC 7009), because duplicates of the tab and the browser's files have
-// copies of it.
-async function revoke({ settings, token }) {
-  if (!token || !settings.revocation_endpoint) return;
-  const body = new URLSearchParams({ client_id: settings.client_id, token });
-  await fetch(settings.revocation_endpoint, { method: "POST", body, keepalive: true, signal: AbortSignal.timeout(TIMEOUT_MS) }).catch(() => null);
-}
-
-// ------------------------------------------------------------------------------------ dialog
 
 // Ask for a sign-in, or for a new link. The promise is resolved when the dialog closes.
 async function ask(needsLink, refusal, hasData) {
@@ -69,9 +35,7 @@ async function ask(needsLink, refusal, hasData) {
 function complaints(refusal) {
   if (failure) return [dialogs.outcome("bad", `Not signed in: ${failure}.`)];
   if (!refusal) return [];
-  if (!stored(RENEWAL_KEY)) return [dialogs.outcome("bad", "The last token is wrong, revoked or expired.")];
-  if (Date.now() < stored(RENEWAL_KEY).expiresAt) store(ASK_AGAIN_KEY, true); // The person may have another account.
-  return [dialogs.outcome("bad", `Not signed in: ${refusal}.`)];
+  return [dialogs.outcome("bad", oidc.noteRefusal() ? `Not signed in: ${refusal}.` : "The last token is wrong, revoked or expired.")];
 }
 
 function tokenForm(hasData) {
@@ -79,7 +43,7 @@ function tokenForm(hasData) {
   const onsubmit = (event) => {
     event.preventDefault();
     failure = null;
-    sessionStorage.removeItem(RENEWAL_KEY);
+    oidc.forget();
     api.keep(input.value.trim());
     dialogs.close();
     if (hasData()) location.reload(); // The new token may be another tenant's, so nothing of this page may stay.
@@ -90,97 +54,11 @@ function tokenForm(hasData) {
 
 // Put the provider's button above the token's field, which must work without waiting for the provider.
 async function offerProvider(form) {
-  const response = await fetch("./sign-in", { signal: AbortSignal.timeout(TIMEOUT_MS) }).catch(() => null);
-  const settings = await response?.json().catch(() => null);
+  const settings = await oidc.fetchSettings().catch((error) => error);
   if (!settings) return;
   const hint = form.querySelector(".soft");
-  if (!response.ok) return hint.before(dialogs.outcome("warn", `No single sign-on: ${settings.detail}.`));
-  const button = make("button", { id: "provider", class: "primary", type: "button", onclick: () => begin(settings) }, `Sign in with ${new URL(settings.issuer).hostname}`);
+  if (settings instanceof Error) return hint.before(dialogs.outcome("warn", `No single sign-on: ${settings.message}.`));
+  const button = make("button", { id: "provider", class: "primary", type: "button", onclick: () => oidc.begin(settings) }, `Sign in with ${new URL(settings.issuer).hostname}`);
   form.querySelector("button").classList.remove("primary");
   hint.before(button);
-}
-
-// --------------------------------------------------------------------------------- code flow
-
-async function begin(settings) {
-  const attempt = { settings, state: randomText(), nonce: randomText(), verifier: randomText(), place: location.hash };
-  const digest = await crypto.subtle.digest("SHA-256", new TextEncoder().encode(attempt.verifier));
-  const parameters = {
-    response_type: "code",
-    client_id: settings.client_id,
-    scope: settings.scope,
-    redirect_uri: PAGE,
-    state: attempt.state,
-    nonce: attempt.nonce,
-    code_challenge: base64url(new Uint8Array(digest)),
-    code_challenge_method: "S256",
-  };
-  if (stored(ASK_AGAIN_KEY)) parameters.prompt = "login";
-  const url = new URL(settings.authorization_endpoint);
-  for (const [name, value] of Object.entries(parameters)) url.searchParams.set(name, value);
-  store(ATTEMPT_KEY, attempt);
-  location.assign(url);
-}
-
-async function complete(answer) {
-  const attempt = stored(ATTEMPT_KEY);
-  sessionStorage.removeItem(ATTEMPT_KEY);
-  history.replaceState(null, "", PAGE + (attempt?.place ?? ""));
-  if (answer.get("state") !== attempt?.state) throw new Error("this tab did not begin that sign-in");
-  const { settings } = attempt;
-  if (answer.has("iss") && answer.get("iss") !== settings.issuer) throw new Error("another provider has answered"); // RFC 9207
-  if (answer.has("error")) throw new Error(answer.get("error_description") ?? answer.get("error"));
-  const tokens = await fetchTokens(settings, { grant_type: "authorization_code", code: answer.get("code"), redirect_uri: PAGE, code_verifier: attempt.verifier });
-  if (claimsOf(tokens.id_token).nonce !== attempt.nonce) throw new Error("the ID token belongs to another sign-in");
-  sessionStorage.removeItem(ASK_AGAIN_KEY);
-  keep(settings, tokens);
-}
-
-// After a failure the old token stays, until the server refuses it.
-async function renewIfDue() {
-  const renewal = stored(RENEWAL_KEY);
-  if (!renewal?.token || Date.now() < renewal.dueAt) return;
-  const tokens = await fetchTokens(renewal.settings, { grant_type: "refresh_token", refresh_token: renewal.token }).catch(() => null);
-  if (!stored(RENEWAL_KEY)) return; // The person has signed out meanwhile.
-  if (tokens) keep(renewal.settings, { refresh_token: renewal.token, ...tokens });
-  else store(RENEWAL_KEY, { ...renewal, dueAt: Date.now() + RETRY_MS });
-}
-
-async function fetchTokens(settings, grant) {
-  const body = new URLSearchParams({ client_id: settings.client_id, ...grant });
-  const response = await fetch(settings.token_endpoint, { method: "POST", body, signal: AbortSignal.timeout(TIMEOUT_MS) }).catch(() => null);
-  if (!response) throw new Error(`the provider does not answer, or does not allow the web origin ${location.origin}`);
-  const tokens = await response.json();
-  if (!tokens.id_token) throw new Error(tokens.error_description ?? tokens.error ?? "the provider gave no ID token");
-  if (tokens.id_token.length > MAX_ID_TOKEN_KB * 1024) throw new Error(`the ID token has over ${MAX_ID_TOKEN_KB} KB; ask an operator to have the provider send fewer groups`);
-  return tokens;
-}
-
-function keep(settings, tokens) {
-  const { iat, exp } = claimsOf(tokens.id_token);
-  const lifetimeS = exp - iat; // This machine's clock may differ from the provider's.
-  const dueAt = Date.now() + 1000 * Math.min(RENEW_AFTER * lifetimeS, MAX_RENEW_AFTER_S);
-  store(RENEWAL_KEY, { settings, token: tokens.refresh_token, dueAt, expiresAt: Date.now() + 1000 * lifetimeS });
-  api.keep(tokens.id_token);
-}
-
-// Read a token without verifying it; the server does that.
-function claimsOf(token) {
-  return JSON.parse(atob(token.split(".")[1].replaceAll("-", "+").replaceAll("_", "/")));
-}
-
-function randomText() {
-  return base64url(crypto.getRandomValues(new Uint8Array(32)));
-}
-
-function base64url(bytes) {
-  return btoa(String.fromCharCode(...bytes)).replaceAll("+", "-").replaceAll("/", "_").replaceAll("=", "");
-}
-
-function store(key, value) {
-  sessionStorage.setItem(key, JSON.stringify(value));
-}
-
-function stored(key) {
-  return JSON.parse(sessionStorage.getItem(key));
 }

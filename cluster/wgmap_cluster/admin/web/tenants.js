@@ -3,8 +3,8 @@
 import * as address from "./address.js";
 import { change, get, tenantPath } from "./api.js";
 import { confirmations, outcome, tell, warnings } from "./dialogs.js";
-import { chip, counted, described, facts, make, number, select, words } from "./dom.js";
-import { bodyOf, field, listInput, numberInput, pair, textInput } from "./fields.js";
+import { chip, counted, described, duration, facts, make, number, select, words } from "./dom.js";
+import { bodyOf, field, hoursInput, listInput, numberInput, pair, textInput } from "./fields.js";
 import { ask, askToEdit } from "./forms.js";
 import * as session from "./session.js";
 import { signingAdvice } from "./signing.js";
@@ -62,6 +62,7 @@ export function tenantFacts(row) {
     ["free addresses", freeAddresses(row)],
     ["DNS domain", row.domain ?? "wgmap"],
   ];
+  if (row.users) pairs.push(["owners", `of ${row.users}, unlocked for ${duration(row.unlock_s)}`]);
   if (row.handoff) pairs.push(["hand-off", handoff(row.handoff)]);
   if (row.signed) pairs.push(["signed", row.unsigned_peers ? `yes, but not ${number(row.unsigned_peers)} of its peers` : "yes"]);
   const notice = outcome("warn", "The cluster's operator has suspended this tenant. Its peers reach nobody, and its tokens can only read.");
@@ -109,6 +110,7 @@ function settingsFields() {
     field("Overlay", listInput("overlay", { placeholder: "the cluster's" }), "All networks that its peers can have, with the LANs of its sites."),
     pair(field("Address pool", listInput("pool", { placeholder: "the whole overlay" })), quota("Peer quota", "max-peers")),
     pair(quota("Mapping quota", "max-mappings"), quota("Memory quota, in bytes", "max-bytes")),
+    pair(field("Owners' organization", textInput("users", { placeholder: "none" })), field("Unlock for hours", hoursInput("unlock-s", { placeholder: 12 }))),
   ];
 }
 

@@ -46,6 +46,9 @@ map_server_api_networks: []
 # Sign-in with OpenID Connect: issuer, client_id and roles, as in the section [admin.oidc].
 map_server_oidc: {}
 
+# The sign-in of the owners of devices, as in the section [admin.users].
+map_server_users: {}
+
 # The inventory group that lists the members.
 map_server_group: map_servers
 

@@ -87,6 +87,10 @@ argument_specs:
         type: dict
         default: {}
         description: The keys of the section [admin.oidc], for signing in to the API; roles is a list.
+      map_server_users:
+        type: dict
+        default: {}
+        description: The keys of the section [admin.users], with which the owners of devices sign in.
       map_server_group:
         type: str
         default: map_servers

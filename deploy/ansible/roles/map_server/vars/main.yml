@@ -61,6 +61,7 @@ map_server_settings:
   map_server_metrics: {metrics: {listen: "{{ map_server_metrics }}"}}
   map_server_admin: {admin: "{{ map_server_api }}"}
   map_server_oidc: {admin: {oidc: "{{ map_server_oidc }}"}}
+  map_server_users: {admin: {users: "{{ map_server_users }}"}}
   # Only `wgmap-server init` reads this. Afterwards the cluster decides: see `wgmap tenant list`.
   common_overlay: {overlay: {prefixes: "{{ common_overlay }}"}}
 
