@@ -33,6 +33,7 @@ NAMES = (
     "throughput",
     "policy",
     "devices",
+    "locks",
     "agent_scale",
     "server_scale",
     "overload",

@@ -167,6 +167,14 @@ install_etcd() {
     apt_install "${missing[@]}"
 }
 
+# An identity provider with TOTP. Its package would set up a service and a database.
+install_glewlwyd() {
+    local libraries
+    unpack .venv/glewlwyd glewlwyd glewlwyd-common libjs-bootstrap4 libjs-jquery libjs-popper.js
+    mapfile -t libraries < <(apt-cache depends glewlwyd | awk '/Depends: lib/ { print $2 }')
+    apt_install "${libraries[@]}"
+}
+
 # The distributions' packages of Node.js are too old, so this script cannot install it.
 require_node() {
     local version
@@ -236,7 +244,10 @@ for profile in "$@"; do
         ;;
     browser)
         # Ubuntu's Chromium is a snap. There the tests of the web UI are skipped, and say so.
-        if grep -qx ID=debian /etc/os-release; then apt_install chromium chromium-driver; fi
+        if grep -qx ID=debian /etc/os-release; then
+            apt_install chromium chromium-driver
+            install_glewlwyd
+        fi
         unpack .venv/nginx nginx
         install_node_packages provider
         ;;

@@ -127,7 +127,7 @@ def _host_rows(cluster: Cluster, tenant: TenantId, host: int) -> Iterator[Row]:
 def _audit_rows(cluster: Cluster, tenant: TenantId, first_number: int) -> Iterator[Audit]:
     name = tenant_name(tenant)
     entries = [
-        ("add tenant", name, "overlay of the cluster, most mappings default, early packets on"),
+        ("add tenant", name, ""),
         *(("enrol", f"host-{host}", " ".join(ADDRESSES[host])) for host in HOSTS),
         ("create token", name, "role admin"),
     ]

@@ -31,7 +31,7 @@ from support.builders.policies import rule
 from support.connections import Outcome, attempt, drain, listening, never_limit_icmp, open_socket
 from support.lab import enlarge_cluster, execute, program, running_lab
 from support.signals import kill
-from support.waiting import TIMEOUT_S, wait_until
+from support.waiting import TIME_SCALE, TIMEOUT_S, wait_until
 from wgmap.clock import now
 from wgmap.errors import WgmapError
 from wgmap.net import conntrack
@@ -332,6 +332,26 @@ def test_each_phone_reaches_its_own_host_and_resolves_names(gateway: SharedGatew
         for phone in gateway.phones.values():
             assert phone.run("getent", "ahostsv4", HOST_NAME).split()[0] == HOST
             assert phone.run("getent", "ahostsv4", PUBLIC_NAME).split()[0] == WEB
+
+
+def test_a_phone_is_locked_and_unlocked_beside_a_neighbour_with_its_address(
+    gateway: SharedGateway,
+) -> None:
+    phone = gateway.phones["basic"]
+    wgmap = partial(gateway.lab.wgmap, "--json")
+    target = phone.name, "--tenant=basic"
+    with no_loss(gateway, "acme"):
+        member = json.loads(wgmap("peer", "list", "--tenant=basic", "--kind=host"))[0]
+        assert member["version"], member
+        wgmap("peer", "set", *target, "--owner=ada")
+        wait_until(lambda: phone.ping(HOST, 1.0) is None, "it is locked")
+        assert phone.run("getent", "ahostsv4", PUBLIC_NAME).split()[0] == WEB
+        assert not phone.run("getent", "ahostsv4", HOST_NAME, check=False)
+        wgmap("device", "unlock", *target, f"--for={round(5 * TIME_SCALE)}s")
+        gateway.wait_for_ping(phone, HOST)
+        wait_until(lambda: phone.ping(HOST, 1.0) is None, "it runs out")
+        wgmap("peer", "set", *target, "--no-owner")
+        gateway.wait_for_ping(phone, HOST)
 
 
 @pytest.mark.guarantee

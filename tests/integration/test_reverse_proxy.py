@@ -1,7 +1,6 @@
 """The API, CLI and web UI under a URL path of a real nginx, configured as in the guide."""
 
 import asyncio
-import sys
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
@@ -13,26 +12,14 @@ from support.builders.admin_cluster import wgmap
 from support.builders.state_machine import enrol
 from support.builders.tls_api import Opened, opening
 from support.documents import pages
-from support.ports import free_port, listens
+from support.ports import free_port
 from support.processes.browser import browser, needs_browser
-from support.waiting import TIMEOUT_S, eventually
+from support.processes.nginx import needs_nginx, nginx
+from support.waiting import TIMEOUT_S
 from wgmap.cli.api_client import Client, url_targets
 from wgmap.errors import ConfigError
 from wgmap_cluster.admin.oidc.discovery import MAX_ID_TOKEN_BYTES
 
-NGINX = Path(sys.prefix, "nginx/usr/sbin/nginx")
-CONFIG = """
-daemon off; master_process off; pid nginx.pid; events {{}}
-http {{
-    access_log off; client_body_temp_path temp; proxy_temp_path temp;
-    fastcgi_temp_path temp; uwsgi_temp_path temp; scgi_temp_path temp;
-    server {{
-        listen 127.0.0.1:{port} ssl; ssl_certificate tls.crt; ssl_certificate_key tls.key;
-        {guide}
-        location /down/ {{ proxy_pass https://unix:/nonexistent:/; }}
-    }}
-}}
-"""
 SECOND_PAGE = """
 return import("./api.js").then(async (api) => {
   api.keep(arguments[0]);
@@ -41,10 +28,7 @@ return import("./api.js").then(async (api) => {
 });
 """
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.skipif(not NGINX.exists(), reason="needs nginx: scripts/setup.sh browser"),
-]
+pytestmark = [pytest.mark.slow, needs_nginx]
 
 
 @pytest.fixture
@@ -55,15 +39,8 @@ async def proxy(tmp_path: Path) -> AsyncIterator[Opened]:
         port = free_port()
         guide = pages.read("operate/servers").partition("```nginx\n")[2].partition("```")[0]
         guide = guide.replace("https://192.0.2.1:8443", opened.url)
-        (tmp_path / "nginx.conf").write_text(CONFIG.format(port=port, guide=guide))
-        options = "-p", str(tmp_path), "-e", "stderr", "-c", "nginx.conf"
-        nginx = await asyncio.create_subprocess_exec(NGINX, *options)
-        try:
-            await eventually(lambda: listens(port))
+        with nginx(tmp_path, port, guide):
             yield replace(opened, url=f"https://127.0.0.1:{port}")
-        finally:
-            nginx.kill()
-            await nginx.wait()
 
 
 async def test_the_proxy_forwards_a_single_streamed_event_without_buffering(proxy: Opened) -> None:

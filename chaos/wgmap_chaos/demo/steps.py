@@ -23,7 +23,7 @@ from wgmap_chaos.lab.gateways import DOMAIN
 from wgmap_chaos.lab.inventory import AgentEntry
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.waiting import STUCK_S, Deadline, time_scale, until, until_true
-from wgmap_chaos.workloads import by_name, thief
+from wgmap_chaos.workloads import by_name, thief, unlocks
 from wgmap_chaos.workloads.flow import Flow, FlowRecord
 from wgmap_chaos.workloads.policies import apply_everywhere, rule
 
@@ -32,6 +32,7 @@ NAME_DELAY_MS = 20  # one way
 PROBE_INTERVAL_S = 0.01
 QUIET_S = 1.0  # undisturbed traffic around each fault, so that the picture shows the contrast
 HINT_S = 2.0  # for the holder to tell the other gateway of a new device
+UNLOCK_S = 3
 SSH = 22
 DATABASE = 5432
 
@@ -69,6 +70,7 @@ class Demo:
                 await self._step("etcd's leader is killed (SIGKILL)", self._kill_etcd_leader)
             await self._step("Both ends of a tunnel move at the same moment", self._move_both)
         await self._step("A phone with stock WireGuard joins through a gateway", self._add_device)
+        await self._step("The phone is locked, is unlocked, and runs out", self._unlock_device)
         await self._step("A change of the access rules cuts an open connection", self._cut)
         await self._step("An attacker with root on a map server poses as a2", self._steal_server)
 
@@ -260,6 +262,31 @@ class Demo:
             f"gateway {holder} is unplugged, and {standby} gets its address: the phone's flow was"
             f" silent for {record.longest_gap_s * 1e3:.0f} ms"
         )
+
+    async def _unlock_device(self) -> None:
+        """Give the phone an owner, and unlock it for a few seconds as the help desk."""
+        lab = self._lab
+        device = lab.devices[-1]
+        host = self._agents[0]
+        address = await unlocks.give_owner(lab, device)
+        await asyncio.to_thread(lab.settle)
+        async with Flow(device.netns, host.netns, host.eids[0], linger_s=0) as flow:
+            record = flow.record
+            await asyncio.sleep(QUIET_S)
+            self.check(
+                f"it has an owner now, and is locked: {len(record.echoed)} of its"
+                f" {len(record.sent)} packets arrive",
+                held=not record.echoed,
+            )
+            started = now()
+            seconds = round(UNLOCK_S * time_scale())
+            deadline = await unlocks.unlock(lab, device, address, seconds)
+            await _next_echo(record, "the unlocked phone's flow begins")
+            first_ms = (min(record.returned.values()) - started) * 1e3
+            self.passed(f"it is unlocked for {seconds} s: a reply after {first_ms:.0f} ms")
+            await asyncio.sleep(deadline - now() + QUIET_S)
+        late = sum(record.sent[number] > deadline for number in record.echoed)
+        self.check(f"the gateway's kernel ends that: {late} later packets arrive", held=not late)
 
     async def _cut(self) -> None:
         """Open two TCP connections under an access rule, and remove one port from the rule."""

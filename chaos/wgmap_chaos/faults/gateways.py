@@ -19,7 +19,7 @@ from wgmap_chaos.lab.topology import RESOLVERS
 from wgmap_chaos.lab.waiting import until
 from wgmap_chaos.workloads import initiations
 
-DEVICES = 3  # two that stay, and the last one to be revoked
+DEVICES = 4  # two that stay, one with an owner, and the last one to be revoked
 FLOOD_PER_S = 5000
 Failure = Callable[[Lab, str], AbstractAsyncContextManager[Effect]]
 

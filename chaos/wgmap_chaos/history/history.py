@@ -37,6 +37,7 @@ from wgmap_chaos.history.records import (
     Stage,
     Subscribed,
     TunnelKeys,
+    Unlocked,
     Usage,
     Vanished,
     Volley,
@@ -66,6 +67,7 @@ class History:
     repeated_handshakes: list[RepeatedHandshake] = field(default_factory=list)
     resets: list[Resets] = field(default_factory=list)
     tunnel_keys: list[TunnelKeys] = field(default_factory=list)
+    unlocks: list[Unlocked] = field(default_factory=list)
     sessions: list[Session] = field(default_factory=list)
     loads: list[Load] = field(default_factory=list)
     subscribed: list[Subscribed] = field(default_factory=list)
@@ -96,6 +98,7 @@ class History:
             RepeatedHandshake: self.repeated_handshakes,
             Resets: self.resets,
             TunnelKeys: self.tunnel_keys,
+            Unlocked: self.unlocks,
             Session: self.sessions,
             Load: self.loads,
             Subscribed: self.subscribed,

@@ -231,6 +231,16 @@ class TunnelKeys(_Record):
         return len(set(self.hashes.values())) == 1
 
 
+class Unlocked(_Record):
+    """One unlock of a device, and its packets in both directions until just before the next."""
+
+    kind: Literal["unlocked"] = "unlocked"
+    device: str
+    deadline: float  # at the latest: its duration after the answer
+    sent: tuple[float, ...]
+    passed: tuple[float, ...]  # the send times of those that have arrived
+
+
 class Session(_Record):
     """A WireGuard session between two agents, as the data interface of one of them shows it."""
 
@@ -418,6 +428,7 @@ Record: TypeAlias = Annotated[
     | RepeatedHandshake
     | Resets
     | TunnelKeys
+    | Unlocked
     | Session
     | Load
     | Subscribed

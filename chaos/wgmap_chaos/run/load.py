@@ -20,6 +20,7 @@ from wgmap_chaos.workloads import (
     readers,
     sessions,
     traffic,
+    unlocks,
 )
 from wgmap_chaos.workloads.background import Pace, running
 from wgmap_chaos.workloads.fleet import Plan
@@ -58,6 +59,7 @@ class Load:
         )
         self._policies = Policies(lab, load.access, self._rng("policies"), recorder)
         self._renewals = Renewals(lab, self._rng("renewals"), self._record)
+        self._owners_address: str | None = None
         self._probes: probes.Probes | None = None
         self._access_changes: list[asyncio.Task[None]] = []
 
@@ -65,6 +67,8 @@ class Load:
     async def applied(self) -> AsyncIterator[None]:
         """Run the workloads during the block, and record the servers' final state after it."""
         plan = await self._enrol()
+        if devices := self._lab.devices:
+            self._owners_address = await unlocks.give_owner(self._lab, devices[unlocks.OWNED])
         async with FleetProcess.started(plan, self._servers, self._record) as self._fleet:
             async with self._traffic(), self._probing(), self._calls(), self._observations():
                 await until_true(self._hostile.is_under_way, "the first hostile peer attacks")
@@ -188,6 +192,7 @@ class Load:
             agents.make_contacts(lab, rates.contacts, self._rng("contacts"), self._record),
             sessions.observe(lab.file.agents, self._record),
             gateways.observe_holder(lab, self._record),
+            unlocks.repeat(lab, self._owners_address, self._record),
             readers.query_names(lab, rates.names, self._record),
             readers.follow_events(lab, rates.events, self._record),
         ):

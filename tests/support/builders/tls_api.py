@@ -18,7 +18,7 @@ from wgmap.identifiers import TenantId
 from wgmap.protocol.shared_gateways import MACHINE_VERSION, VERSION_HEADER
 from wgmap_cluster.admin import tokens
 from wgmap_cluster.admin.http.server import AdminServer
-from wgmap_cluster.config import AdminSection, OidcSection
+from wgmap_cluster.config import AdminSection, OidcSection, UsersSection
 from wgmap_cluster.state.commands import CreateToken
 from wgmap_cluster.state.rows import Role
 
@@ -64,12 +64,15 @@ class Opened:
             return await response.text()
 
 
-def section(files: tls.Files, port: int, oidc: OidcSection | None = None) -> AdminSection:
+def section(
+    files: tls.Files, port: int, oidc: OidcSection | None = None, users: UsersSection | None = None
+) -> AdminSection:
     return AdminSection(
         listen=Endpoint.parse(f"127.0.0.1:{port}"),
         certificate=files.certificate,
         key=files.key,
         oidc=oidc,
+        users=users,
     )
 
 
@@ -81,12 +84,14 @@ async def issue(cluster: Cluster, name: str, role: Role, tenant: TenantId | None
 
 
 @asynccontextmanager
-async def opening(directory: Path, oidc: OidcSection | None = None) -> AsyncIterator[Opened]:
+async def opening(
+    directory: Path, oidc: OidcSection | None = None, users: UsersSection | None = None
+) -> AsyncIterator[Opened]:
     files = tls.make(directory)
     port = free_port()
     cluster = await found(directory / "admin.sock")
-    issued = {role.name.lower(): await issue(cluster, role.name.lower(), role) for role in Role}
-    server = AdminServer(cluster.api, cluster.socket, section(files, port, oidc))
+    issued = {name: await issue(cluster, name, role) for name, role in tokens.ROLES.items()}
+    server = AdminServer(cluster.api, cluster.socket, section(files, port, oidc, users))
     await server.start()
     try:
         url = f"https://127.0.0.1:{port}"

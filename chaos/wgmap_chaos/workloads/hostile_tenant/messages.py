@@ -35,6 +35,7 @@ from wgmap.protocol import (
     devices,
     extension,
     holding,
+    inspection,
     joining,
     nat_probe,
     parts,
@@ -194,6 +195,11 @@ def _site_query(_: Ends) -> bytes:
     return devices.encode(devices.SiteQuery())
 
 
+def _unasked_answer(_: Ends) -> bytes:
+    keys = (bytes(32),) * inspection.MAX_RELAYED
+    return inspection.encode(inspection.HostAnswer(next(_SERIALS), len(keys), len(keys), keys))
+
+
 def _check(_: Ends) -> bytes:
     """Build a full page of a check that never ends, with IDs that no peer has."""
     peers = tuple(PeerId(int.from_bytes(os.urandom(8))) for _ in range(checks.PAGE_PEERS))
@@ -247,6 +253,7 @@ ATTACKS = (
     MessageAttack("change query", _change_query, devices.MESSAGE),
     MessageAttack("hint", _hint),
     MessageAttack("site query", _site_query),
+    MessageAttack("unasked answer", _unasked_answer),
     MessageAttack("dense request", _dense(codec.TYPE_MAP_REQUEST, 12), copies=2),
     MessageAttack("dense reply", _dense(codec.TYPE_MAP_REPLY, 22)),
     MessageAttack("dense registration", _dense(codec.TYPE_MAP_REGISTER, 26), copies=2),

@@ -15,6 +15,8 @@ from urllib.parse import urlencode
 from wgmap.protocol import trust
 from wgmap_chaos.workloads.hostile_tenant import estate
 from wgmap_chaos.workloads.hostile_tenant.estate import BLOCKS, GROUP, NAME, POOL, TAGS, Json
+from wgmap_cluster.admin.api.imports import MAX_ROWS
+from wgmap_cluster.state.commands import MAX_RENEWED
 
 COPIES = 8  # half the connections of a token
 DONE = (HTTPStatus.OK, HTTPStatus.CREATED)
@@ -34,9 +36,14 @@ CLOSED_ROUTES = (
     "GET /v1/gateways/{gateway}/seats/{seat}/tenants",
     "POST /v1/gateways/{gateway}/seats/{seat}",
     "GET /v1/history",
+    "GET /v1/my/devices",
+    "POST /v1/my/devices/{name}/key",
+    "POST /v1/my/devices/{name}/lock",
+    "POST /v1/my/devices/{name}/unlock",
     "POST /v1/tenants",
     "PATCH /v1/tenants/{tenant}",
     "DELETE /v1/tenants/{tenant}",
+    "POST /v1/tenants/{tenant}/erase",
     "POST /v1/tenants/{tenant}/resume",
     "POST /v1/tenants/{tenant}/suspend",
     "DELETE /v1/tenants/{tenant}/handoff",
@@ -90,7 +97,22 @@ def _device_without_address() -> Json:
     The allocator must skip the addresses of all peers, and the device's own routed networks.
     """
     networks = [f"{POOL[-256 + 2 * number]}/31" for number in range(62)]
-    return {"name": "t-homeless", "key": estate.new_key(), "prefixes": networks}
+    return {"name": "t-homeless", "key": estate.new_key(), "prefixes": networks, "owner": "t"}
+
+
+def _other_unlock() -> Json:
+    return {"address": str(POOL[next(_SERIALS) % 256])}
+
+
+def _most_rows() -> Json:
+    """Return a full batch of an import, which is only checked. Each row needs a free address."""
+    devices = ({"name": f"t-row{number}", "key": estate.new_key()} for number in range(MAX_ROWS))
+    return {"rows": [{"device": device} for device in devices], "dry_run": True}
+
+
+def _most_certificates() -> Json:
+    renewed = {"name": "t-router1", "revision": 0, "certificate": "AAAA"}
+    return {"peers": [renewed] * MAX_RENEWED}
 
 
 @cache
@@ -155,10 +177,15 @@ ATTACKS = (
     RequestAttack("GET /v1/policy/why", query="source=t-router0&destination=t-router1", copies=4),
     RequestAttack("POST /v1/devices", body=_device_without_address),
     RequestAttack("GET /v1/devices/{name}", "t-homeless"),
+    RequestAttack("POST /v1/devices/{name}/unlock", "t-homeless", body=_other_unlock),
+    RequestAttack("GET /v1/peers/{name}/inspection", "t-router0"),
+    RequestAttack("POST /v1/devices/{name}/lock", "t-homeless"),
     RequestAttack("DELETE /v1/peers/{name}", "t-homeless", variant="device"),
     _refused("POST /v1/placements", body=_largest_placement),
     RequestAttack("POST /v1/imports", body=_same_import, variant="unchanged"),
     _refused("POST /v1/imports", body=_import_that_fails_last, variant="refused"),
+    RequestAttack("POST /v1/imports/rows", body=_most_rows),
+    RequestAttack("POST /v1/certificates", body=_most_certificates),
     RequestAttack("POST /v1/peers", body=partial(estate.largest_peer, "t-brief", 21)),
     RequestAttack("POST /v1/peers/{name}/revoke", "t-brief"),
     RequestAttack("POST /v1/peers/{name}/diff", "t-router1", body=_other_tags, copies=1),
@@ -192,7 +219,9 @@ ATTACKS = (
     RequestAttack("GET /v1/tenants/{tenant}"),
     RequestAttack("GET /v1/fleet"),
     RequestAttack("GET /v1/usage"),
+    RequestAttack("GET /v1/usage/csv"),
     RequestAttack("GET /v1/usage/devices"),
+    RequestAttack("GET /v1/usage/months"),
     RequestAttack("GET /v1/audit", query="since_time=1&limit=10000"),
     RequestAttack("GET /v1/audit/search", query="search=nowhere"),
     RequestAttack("GET /v1/events"),

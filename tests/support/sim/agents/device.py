@@ -35,10 +35,12 @@ class Device(Machine):
 
     tenant = 0
 
-    def __init__(self, network: Network, number: int, eid: IPAddress, nat: str) -> None:
-        """``number`` and ``nat`` describe its network (see ``Network.add_site``)."""
+    def __init__(
+        self, network: Network, number: int, eid: IPAddress, nat: str, copy_of: str = ""
+    ) -> None:
+        """``number`` and ``nat`` describe its network. It may have another device's file."""
         super().__init__(network, f"d{number}", (network.add_site(number, nat),))
-        secret = control_key_of(self.name)
+        secret = control_key_of(copy_of or self.name)
         self.key = secret.public
         self.eid = eid
         self.allowed_ips: tuple[IPNetwork, ...] = (OVERLAY,)  # from the next ``up`` on

@@ -52,6 +52,7 @@ class Runner:
             adopted,
             is_holder=settings.is_holder,
             terms=self._member.terms,
+            locks=self._member.locks,
         )
         self._scan_timer.start(MIN_SCAN_INTERVAL_S)
         self._flush()
@@ -134,10 +135,13 @@ class Runner:
             member.devices.configure(*effects.endpoints)
             member.devices.set_key(GATEWAY_SECRET.public)
         member.devices.configure(*effects.peers)
+        locks = (member.locks | effects.locks).items()
+        member.locks = {prefix: until for prefix, until in locks if until is not None}
         if effects.terms is not None:
             member.terms = effects.terms
         for arrival in effects.arrivals:
             member.show_initiation(arrival.initiation.message, arrival.source)
+            self.core.on_initiation(self._world.now, arrival.initiation.message, *arrival[1:])
         for initiation in effects.feeds:
             member.show_initiation(initiation, FEEDER_ENDPOINT)
 

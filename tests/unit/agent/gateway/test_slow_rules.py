@@ -38,7 +38,7 @@ async def test_devices_are_removed_but_not_added_while_nft_runs(
 
     runner.core = Mock(pending_peers=lambda: pending)
     runner._wireguard = wireguard = Mock(configure=configure, begin=Mock(return_value=None))
-    runner._table = Mock(expect=lambda _: True)
+    runner._table = Mock(expect=lambda _: True, expect_locks=lambda _: False)
     monkeypatch.setattr(runner, "_repair_rules", nft_ends.wait)
     await asyncio.wait_for(runner._apply(Effects(peers=[added, revoked])), 30)
     assert during_nft[:2] == [(revoked,), (revoked, revoked_later)]

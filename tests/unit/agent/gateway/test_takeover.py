@@ -25,7 +25,7 @@ async def test_a_takeover_sets_the_groups_key_only_after_the_port_and_the_endpoi
             steps.append("endpoints")
 
     runner._wireguard = Mock(configure=configure)
-    runner._table = Mock(expect=lambda _: False)
+    runner._table = Mock(expect=lambda _: False, expect_locks=lambda _: False)
     monkeypatch.setattr(
         runner, "_repair_rules", AsyncMock(side_effect=lambda: steps.append("port"))
     )

@@ -28,6 +28,7 @@ from wgmap_cluster.admin.api import policies
 from wgmap_cluster.admin.api.bills import parse_month
 from wgmap_cluster.admin.http import auth, ui_files
 from wgmap_cluster.admin.http.server import make_app
+from wgmap_cluster.admin.tokens import ROLES
 from wgmap_cluster.state.commands import CloseMonth, DeletePeer, DeleteTenant, Join, Note, Revoke
 from wgmap_cluster.state.rows import Audit, Role, Row, table_of
 
@@ -52,6 +53,12 @@ ALLOWED: dict[tuple[str, str], tuple[tuple[str | None, ...], int, int]] = {
     ("GET", "/v1/counters"): (READERS, 200, 403),
     ("POST", "/v1/devices"): (OPERATORS, 400, 400),
     ("GET", "/v1/devices/{name}"): (READERS, 404, 404),
+    ("POST", "/v1/devices/{name}/lock"): (OPERATORS, 404, 404),
+    ("POST", "/v1/devices/{name}/unlock"): (OPERATORS, 400, 400),
+    ("GET", "/v1/my/devices"): ((), 403, 403),  # only for owners: test_owners.py
+    ("POST", "/v1/my/devices/{name}/key"): ((), 403, 403),
+    ("POST", "/v1/my/devices/{name}/lock"): ((), 403, 403),
+    ("POST", "/v1/my/devices/{name}/unlock"): ((), 403, 403),
     ("GET", "/v1/digest"): (READERS, 200, 403),
     ("GET", "/v1/events"): (READERS, 200, 200),
     ("GET", "/v1/fleet"): (READERS, 200, 200),
@@ -167,7 +174,7 @@ def expected_status(method: str, path: str, role: str | None, *, is_tenant: bool
         return status_of_tenant if is_tenant else status
     if role is None:
         return 401
-    if allowed:
+    if (method, path) in ALLOWED:
         return 403
     return 404 if path == UNKNOWN_PATH else 405
 
@@ -205,7 +212,7 @@ async def test_the_router_has_exactly_the_routes_of_the_authorization_table(open
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("role", [None, *(role.name.lower() for role in Role)])
+@pytest.mark.parametrize("role", [None, *ROLES])
 async def test_over_tcp_each_role_may_use_only_its_permitted_routes(
     opened: Opened, role: str | None
 ) -> None:
@@ -225,7 +232,7 @@ async def test_without_a_token_every_route_but_the_ui_files_is_unauthorized(open
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("role", Role)
+@pytest.mark.parametrize("role", ROLES.values())
 async def test_a_tenants_token_may_use_only_its_permitted_routes(
     opened: Opened, role: Role
 ) -> None:
@@ -366,6 +373,12 @@ PROBES: dict[tuple[str, str], list[tuple[str, object]]] = {
     ("POST", "/v1/placements"): [("~", NEW_PLACEMENT | {"tenant": each}) for each in OTHER_TENANTS],
     ("POST", "/v1/groups"): [("~", NEW_GROUP | {"tenant": each}) for each in OTHER_TENANTS],
     ("GET", "/v1/devices/{name}"): [(f"/v1/devices/phone{query}", None) for query in IN_OTHER],
+    **{
+        ("POST", f"/v1/devices/{{name}}/{action}"): [
+            (f"/v1/devices/phone/{action}{query}", {}) for query in IN_OTHER
+        ]
+        for action in ("lock", "unlock")
+    },
     ("POST", "/v1/devices"): [
         ("~", NEW_DEVICE | {"group": "gate"}),
         *(("~", NEW_DEVICE | {"tenant": each}) for each in OTHER_TENANTS),
@@ -588,6 +601,8 @@ REPEATED_ELSEWHERE = {
     ("POST", "/v1/resume-tokens"),  # cli/test_restored_rights.py
     ("DELETE", "/v1/tenants/{tenant}/handoff"),  # cli/test_gateways.py
     ("POST", "/v1/restore"),  # cli/test_changes_and_backups.py
+    *(("POST", f"/v1/devices/{{name}}/{action}") for action in ("lock", "unlock")),
+    *(("POST", f"/v1/my/devices/{{name}}/{action}") for action in ("key", "lock", "unlock")),
     ("POST", "/v1/leader"),  # These three change no table.
     ("POST", "/v1/peers/{name}/diff"),
     ("POST", "/v1/policy/diff"),

@@ -141,7 +141,7 @@ async def test_too_large_a_request_is_refused(cluster: Cluster) -> None:
 
     with pytest.raises(ConfigError, match="64"):
         await add(cluster, like_a1(prefixes=many))
-    with pytest.raises(ConfigError, match="the limit is 32768"):
+    with pytest.raises(ConfigError, match="the limit is 34816"):
         await add(cluster, like_a1(allowed_endpoints=100 * many))
 
 

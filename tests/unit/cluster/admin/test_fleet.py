@@ -48,6 +48,7 @@ from wgmap_cluster.state.commands import (
 )
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import Peer, Presence, Role
+from wgmap_cluster.stream.notes import ClusterTime
 
 NAMES = ("cpe", "cpe-1", "CPE-2", "cpe-7", "cpe-007", "cpe-10", "cpe-10a", "cpe1", "web")  # sorted
 TENANTS = (0, 2, 10)
@@ -90,7 +91,9 @@ class World:
     def start(self) -> None:
         self.fleet = Fleet(self.machine)
         log = ClusterLog(self.machine)
-        self.peers = Peers(self.machine, Executor("ms1", self.machine, log).execute, self.fleet)
+        self.peers = Peers(
+            self.machine, Executor("ms1", self.machine, log).execute, self.fleet, ClusterTime(log)
+        )
 
     def take(self, step: Step) -> None:
         action, choice, name, tenant, tags = step

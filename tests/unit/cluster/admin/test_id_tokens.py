@@ -5,17 +5,14 @@ import base64
 import tomllib
 from collections.abc import AsyncIterator
 from contextlib import closing, suppress
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
-import jwt
 import pytest
 import yaml
-from aiohttp import ClientPayloadError, web
+from aiohttp import ClientPayloadError
 from aiohttp.test_utils import RawTestServer
-from cryptography.hazmat.primitives.asymmetric import ec
 from jwt.algorithms import ECAlgorithm
 from msgspec.structs import replace
 
@@ -24,6 +21,7 @@ from support.builders.admin_cluster import wgmap
 from support.builders.oidc import guide_block, guide_section
 from support.builders.state_machine import ORIGIN
 from support.builders.tls_api import Opened, opening, section
+from support.fakes.issuer import KEYS, Issuer, from_now
 from support.ports import free_port
 from support.processes.supervisor import Server
 from support.waiting import eventually
@@ -40,44 +38,7 @@ from wgmap_cluster.state.rules import decide
 from wgmap_cluster.supervisor.supervisor import reload
 
 ACME = TenantId(7)
-KEYS = {name: ec.generate_private_key(ec.SECP256R1()) for name in ("first", "second")}
 NEVER = 1e-6  # a rate at which no bucket refills during a test
-
-
-class Issuer:
-    """An OIDC provider that serves its discovery document and its JWKS as one JSON object."""
-
-    def __init__(self) -> None:
-        self.url = ""
-        self.key = "first"
-        self.fetches = 0
-        self.is_down = False
-
-    async def answer(self, request: web.BaseRequest) -> web.Response:
-        self.fetches += request.path == "/jwks_uri"
-        urls = {name: f"{self.url}/{name}" for name in discovery.Endpoints._fields}
-        key = ECAlgorithm.to_jwk(KEYS[self.key].public_key(), as_dict=True) | {"kid": self.key}
-        document = {"issuer": self.url, **urls, "keys": [key]}
-        return web.json_response(document, status=502 if self.is_down else 200)
-
-    def token(self, key: str = "first", header: Any = None, **changes: Any) -> str:
-        claims = {
-            "iss": self.url,
-            "aud": "wgmap",
-            "sub": "1",
-            "iat": from_now(0),
-            "exp": from_now(600),
-            "email": "ada@example.net",
-            "email_verified": True,
-            "groups": ["network-admins"],
-        } | changes
-        given = {name: value for name, value in claims.items() if value is not None}
-        signer = jwt.Key.load(KEYS[key], "ES256")
-        return jwt.encode(given, signer, "ES256", {"kid": key} | (header or {}))
-
-
-def from_now(seconds: int) -> int:
-    return int(datetime.now(UTC).timestamp()) + seconds
 
 
 def unsigned(token: str, header: str) -> str:

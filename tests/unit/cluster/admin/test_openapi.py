@@ -73,7 +73,7 @@ async def test_every_schema_reference_resolves(routes: list[Route]) -> None:
     for path, item in document["paths"].items():
         for operation in item.values():
             assert operation["summary"].endswith((".", ";")) or operation["summary"], path
-            assert operation["x-role"] in {"read", "operate", "admin", "gateway"}
+            assert operation["x-role"] in {"read", "operate", "admin", "gateway", "owner"}
 
 
 async def test_write_routes_and_backups_need_more_than_the_read_role(routes: list[Route]) -> None:

@@ -155,6 +155,8 @@ async def test_without_a_quorum_a_token_may_use_only_diagnostic_routes(opened: O
         served = set()
         names = dict.fromkeys(("name", "invitation", "gateway"), "a")
         for route in opened.cluster.api.routes():
+            if route.is_for_owners:
+                continue
             path = route.path.format(**names, tenant=0, address="::", length=0, seat=1)
             async with session.request(route.method, path) as response:
                 assert response.status in (200, 400, 503), path  # 400: a parameter is missing.

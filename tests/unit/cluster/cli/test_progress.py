@@ -48,6 +48,8 @@ COMMANDS = {
     "group delete": ("lan", "waiting for the server"),
     "device add": (f"phone --key {KEY}", "waiting for the server"),
     "device rekey": (f"phone --key {KEY}", "waiting for the server"),
+    "device lock": ("phone", "waiting for the server"),
+    "device unlock": ("phone", "waiting for the server"),
     "device list": ("", "waiting for the server"),
     "device show": ("phone", "waiting for the server"),
     "gateway add": (f"edge --address 192.0.2.100 --key {KEY}", "waiting for the server"),

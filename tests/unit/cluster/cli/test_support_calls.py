@@ -12,7 +12,7 @@ from support.builders.state_machine import enrol, key, register
 from wgmap.identifiers import PeerNumber, TenantId
 from wgmap.protocol.inspection import DeviceAnswer, HostAnswer, Pings, Sighting
 from wgmap_cluster.admin.api import inspection
-from wgmap_cluster.cli.since import parse_time
+from wgmap_cluster.cli.times import parse_time
 from wgmap_cluster.state.commands import Hold, SetPresence
 from wgmap_cluster.state.rows import Presence
 from wgmap_cluster.stream.messages import InspectionReply

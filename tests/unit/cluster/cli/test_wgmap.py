@@ -187,6 +187,11 @@ async def test_peer_list_prints_the_peers_as_json_and_as_a_table(cluster: Cluste
             "device_key": None,
             "connection": "direct",
             "version": None,
+            "until": None,
+            "ended": False,
+            "owner": None,
+            "unlocked_until": None,
+            "unlocked_from": None,
         }
     ]
     head, row = (await wgmap(cluster, "peer", "list")).out.splitlines()

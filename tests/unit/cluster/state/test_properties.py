@@ -330,7 +330,7 @@ HOST = b"\x20" + A4
         (b"", "truncated"),
         (b"\x01\x93\x05", "at least length"),
         (b"\x01" + msgspec.msgpack.encode({"a": 1}), "Expected `array`"),
-        (raw(99), "Invalid value 99"),
+        (raw(127), "Invalid value 127"),
         (raw(7), "at least length"),
         (raw(7, float("nan")), "Expected `float` >= 0"),
         (raw(7, -1.0), ">= 0"),
@@ -352,7 +352,7 @@ def test_decoding_a_malformed_command_raises_an_error_that_names_the_defect(
 
 
 def test_encoding_an_oversized_command_raises_an_error() -> None:
-    with pytest.raises(CommandError, match="the limit is 32768"):
+    with pytest.raises(CommandError, match="the limit is 34816"):
         encode(Enrol(tuple(new(f"{n:063d}", 1, "fd66::/64") for n in range(400)), ORIGIN))
 
 
