@@ -49,6 +49,7 @@ nav:
       - customers/usage.md
       - customers/hosts.md
       - customers/devices.md
+      - customers/mfa.md
       - customers/shared-gateways.md
       - customers/stock-routers.md
       - customers/site-to-site.md

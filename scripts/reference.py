@@ -244,7 +244,8 @@ responses. Errors follow RFC 9457.
 - **Roles.** Only the methods below exist; there is no `HEAD` or `OPTIONS`. A client of the socket
   has the role `admin`, unless it names a lower one in the header `Wgmap-Role`. The routes of the
   role `gateway` are open to `admin`, and to the token of that seat of a shared gateway. Such a
-  token can use no other route.
+  token can use no other route. The routes of the role `owner` need the ID token of
+  [a device's owner](../customers/mfa.md), which opens no other.
 
 """
 
@@ -260,7 +261,7 @@ def api() -> str:
             f"`{name}`" for name in route.parameters.model_fields if f"{{{name}}}" not in route.path
         )
         body = f"`{route.hints['body'].__name__}`" if "body" in route.hints else ""
-        cells = (f"`{route.method}`", f"`{route.path}`", route.role.name.lower())
+        cells = (f"`{route.method}`", f"`{route.path}`", route.audience)
         tenants = "yes" if route.is_for_tenants else "no"
         rows.append((*cells, tenants, summary.replace("``", "`"), query, body))
     head = ("method", "path", "role", "tenants", "what", "query", "body")

@@ -366,6 +366,26 @@ def _commands() -> str:
     return results.table(("command or route", *sizes), [*rows, (LONGEST_LIST, *memory)])
 
 
+def _locks() -> str:
+    results = _Results("locks")
+    delays = results.values("delay/20 ms", "first reply")
+    rows = [
+        (
+            "from an unlock to the first reply",
+            f"{median(delays):.0f} ms, at worst {max(delays):.0f} ms",
+        )
+    ]
+    for case in results.cases:
+        kind, _, name = case.partition("/")
+        if kind == "unlocks":
+            rows.append(
+                (f"CPU time of an unlock, {name}", f"{results.median(case, 'CPU for each'):.1f} ms")
+            )
+        elif kind == "packets":
+            rows.append((f"round trip, {name}", f"{results.median(case, 'round trip'):.0f} µs"))
+    return results.table(("measure", "result"), rows)
+
+
 def _command_starts() -> str:
     results = _Results("commands", "starts/")
     releases = unit_costs.PREVIOUS, unit_costs.CURRENT
@@ -1019,6 +1039,7 @@ SECTIONS: dict[str, Callable[[], str]] = {
     "host-load": _host_load,
     "fleet-pages": _fleet_pages,
     "commands": _commands,
+    "locks": _locks,
     "command-starts": _command_starts,
     "bulk-commands": _bulk_commands,
     "customers": _customers,
