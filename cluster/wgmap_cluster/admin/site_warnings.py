@@ -1,4 +1,4 @@
-"""Finds the members and hosts that cannot reach a device's site, from their own reports (ADR 39).
+"""Finds the members and hosts that cannot reach a device's site, from their own reports (ADR 26).
 
 Only a host knows its links. A group member refuses a site that overlaps one of its links, and any
 host refuses an overlay that does. The servers accept the site all the same, so the operator must be

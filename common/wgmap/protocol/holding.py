@@ -6,7 +6,7 @@ with a ``HolderStatus``. Neither is written to the log. A member that should tak
 there are.
 
 A member of a shared gateway is *quiet*: it sends heartbeats only while something is unsettled
-(ADR 46). A server that needs to know whether such a holder is alive asks it for a heartbeat.
+(ADR 45). A server that needs to know whether such a holder is alive asks it for a heartbeat.
 
 Both are shared extension messages (type 15, RFC 9304; sub-type 1904 is ours) that contain a msgpack
 array, between the LISP ports in the control tunnel.

@@ -15,7 +15,7 @@ cannot serve them claims none, and keeps them only until another member does. Fo
 192.168.7.0/24 and loses power. Three seconds later, two of three servers tell r2 that they miss r1.
 r2 sends one of them a claim, and serves the network once an answer names it as the holder.
 
-A member of a shared gateway is *quiet*, because a pair of machines has thousands (ADR 46). The last
+A member of a shared gateway is *quiet*, because a pair of machines has thousands (ADR 45). The last
 answer decides when it sends its next heartbeats:
 
 ===========  ==============================  ==================================================

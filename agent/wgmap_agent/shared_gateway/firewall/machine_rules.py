@@ -10,7 +10,7 @@ not grow with the tenants: a tenant is only elements of sets (``tenant_elements`
 rule admits a packet, so no traffic of a tenant escapes the accounting.
 
 A tenant has the same rules on both machines, so these rules also make the standby silent: no packet
-passes from or to the floating address while the machine lacks that address (ADR 46).
+passes from or to the floating address while the machine lacks that address (ADR 45).
 
 docs/internals/packet-filter.md lists the allowed flows. Start reading at ``render``.
 """
