@@ -78,7 +78,6 @@ nav:
       - reference/signing.md
       - reference/etcd.md
       - reference/packages.md
-      - nftables rules: reference/nftables.md
       - reference/glossary.md
       - CHANGELOG.md
   - Internals:

@@ -16,7 +16,6 @@ SEARCH_WEIGHTS = {
     "adr/*": 0,
     "CHANGELOG.md": 0,
     "CONTRIBUTING.md": 0,
-    "reference/nftables.md": 0,
     # The other generated pages have many short headings, which would outscore any guide.
     "reference/ansible.md": 0.15,
     "reference/api.md": 0.15,

@@ -1,6 +1,7 @@
 """Write docs/reference from the code, and the generated sections of other pages.
 
-``--check`` writes nothing, and exits with 1 if a page is out of date.
+It also writes a snapshot of the nftables rules, so that a diff shows what a change does to them.
+``--check`` writes nothing, and exits with 1 if a file is out of date.
 """
 
 import inspect
@@ -43,6 +44,7 @@ from wgmap_cluster.config import ServerConfig, ServerSection
 from wgmap_cluster.state.machine import Machine
 
 REFERENCE_DIR = ROOT / "docs/reference"
+NFTABLES_SNAPSHOT = ROOT / "tests/snapshots/nftables.md"
 GENERATED_NOTICE = "<!-- Made by scripts/reference.py from the code: change it there. -->\n\n"
 TYPE_NAMES: dict[object, str] = {
     ClusterKey: "cluster key",
@@ -328,22 +330,15 @@ def ansible() -> str:
     return "\n".join(parts)
 
 
-# ------------------------------------------------------------------------------------ nftables
-
-
-def nftables() -> str:
-    """Describe the nftables rules of each role, such as host, router and server."""
-    return GENERATED_NOTICE + describe_rules()
-
-
 @click.command()
-@click.option("--check", is_flag=True, help="Write nothing, and fail if a page is out of date.")
+@click.option("--check", is_flag=True, help="Write nothing, and fail if a file is out of date.")
 def main(check: bool) -> None:
-    """Write the reference pages and the generated sections of other pages."""
+    """Write the reference pages, the generated sections of other pages, and the snapshot."""
     written_by_hand = (ROOT / "README.md", *REFERENCE_DIR.parent.rglob("*.md"))
     pages = {path: fill_sections(path.read_text()) for path in written_by_hand}
-    for generate in (configuration, metrics, api, cli, ansible, nftables):
+    for generate in (configuration, metrics, api, cli, ansible):
         pages[REFERENCE_DIR / f"{generate.__name__}.md"] = generate()
+    pages[NFTABLES_SNAPSHOT] = GENERATED_NOTICE + describe_rules()
     stale = [path for path, text in pages.items() if not path.exists() or path.read_text() != text]
     if check and stale:
         sys.exit(f"out of date, run scripts/reference.py: {', '.join(map(str, stale))}")

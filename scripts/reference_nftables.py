@@ -1,4 +1,4 @@
-"""The page with each role's nftables rules, as the product renders them for one example site."""
+"""A snapshot of each role's nftables rules, as the product renders them for one example site."""
 
 import re
 from collections.abc import Collection, Iterator, Mapping
@@ -41,10 +41,8 @@ INTRODUCTION = f"""\
 # nftables rules
 
 These are the nftables rules that each role installs, for an example site.
-[Packet filter](../internals/packet-filter.md) explains their intent, and `nft list ruleset` shows
-yours. Each base chain has a comment that says what it does. A table whose name ends in `_owned` is
-a twin: a copy that survives `nft flush ruleset`. It has the base chains that the line `# twinned`
-lists, and everything that those chains use.
+[Packet filter](../../docs/internals/packet-filter.md) explains their intent. A table's twin has the
+base chains that the line `# twinned` lists, and everything that those chains use.
 
 In the example, the overlay is 10.66.0.0/16 and fd66::/48, and the uplink is {UPLINK}. The
 daemons' user is {DAEMON_USER}, and `nf_conntrack_max` is {CONNTRACK_MAX:,}.
@@ -57,7 +55,8 @@ ACCESS_RULES = """\
 Under a policy, a host also has a table whose name ends in `_access`, and a gateway one that ends in
 `_pairs`. Each has a complete twin. Their rules depend on the current grants, and are written
 through netlink, so only their base chains are listed here. The name of a
-[large table](../internals/packet-filter.md#large-tables) may have the further suffix `_alt`.
+[large table](../../docs/internals/packet-filter.md#large-tables) may have the further suffix
+`_alt`.
 
 """
 
@@ -68,11 +67,11 @@ class Example(NamedTuple):
     title: str
     description: str
     tables: Mapping[str, str]
-    base: "Example | None" = None  # The page shows only what differs from this one.
+    base: "Example | None" = None  # The snapshot shows only what differs from this one.
 
 
 def describe_rules() -> str:
-    """Return the page's Markdown, which is the same for every user and on every machine."""
+    """Return the snapshot's Markdown, which is the same for every user and on every machine."""
     with (
         mock.patch("os.geteuid", return_value=DAEMON_USER),
         mock.patch("wgmap.net.sysctl.read", return_value=str(CONNTRACK_MAX)),
@@ -188,7 +187,7 @@ def _machine() -> Example:
     return Example("Machine of a shared gateway", description, {f"inet {machine_table.NAME}": text})
 
 
-# The page
+# The snapshot
 
 
 def _declarations(text: str) -> list[tuple[str, ...]]:

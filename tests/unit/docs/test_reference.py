@@ -81,6 +81,6 @@ def test_every_statistic_of_the_replicated_log_is_documented() -> None:
 
 def test_no_role_has_an_interval_set() -> None:
     """``wgmap.net.nftables.syntax`` says why."""
-    rules = (ROOT / "docs/reference/nftables.md").read_text()
+    rules = (ROOT / "tests/snapshots/nftables.md").read_text()
     assert "udp dport { 53, 4342 }" in rules
     assert not re.findall(r"\{[^{}\n]*[0-9a-f:][/-]\d+(?:,| \}| \.).*|flags.*interval", rules)
