@@ -89,6 +89,5 @@ nav:
       - internals/benchmarks.md
       - internals/testing.md
       - internals/chaos.md
-      - internals/test-results.md
       - CONTRIBUTING.md
       - SECURITY.md

@@ -1,6 +1,6 @@
-"""Put the picture and the figures of a chaos run into the guide: publish_chaos.py DIRECTORY...
+"""Put the picture and the figures of a chaos run into benchmarks.md: publish_chaos.py DIRECTORY...
 
-The guide shows two runs on the embedded log: the plain scenario's picture, and a fleet's picture
+That page shows two runs on the embedded log: the plain scenario's picture, and a fleet's picture
 and tables.
 """
 
@@ -31,10 +31,10 @@ def publish(directory: Path, docs: Path = DOCS) -> None:
     picture = "chaos-fleet.png" if run.fleet else "chaos.png"
     shutil.copyfile(directory / writing.PLOT, docs / "pictures" / picture)
     if run.fleet:
-        origin = f"{writing.describe_lab(run)}; {entry.minutes:.0f} minutes, commit {run.commit}."
+        origin = f"{writing.describe_lab(run)}; {entry.minutes:.0f} minutes."
         text = f"\n\n{origin}\n\n{FLEET_IMAGE}{writing.fleet_markdown(entry.fleet)}\n"
         section = re.compile(r"(?s)(<!-- fleet -->).*?(<!-- /fleet -->)")
-        guide = docs / "internals/chaos.md"
+        guide = docs / "internals/benchmarks.md"
         guide.write_text(section.sub(lambda match: match[1] + text + match[2], guide.read_text()))
 
 

@@ -459,17 +459,6 @@ def _policy() -> str:
     return results.table(("measure", "without a policy", "with one", "ratio"), rows)
 
 
-def _policy_packets() -> str:
-    results = _Results("policy", "packets/")
-    rows = []
-    for case in sorted(results.cases, key=lambda each: each.partition("/")[0]):
-        place, grants = case.split("/")
-        cost = results.median(case, "processor time")
-        baseline = results.median(f"{place}/4 grants", "processor time")
-        rows.append((place, grants, f"{cost:.1f} µs", f"{cost / baseline:.2f}"))
-    return results.table(("filter", "policy", "a packet", "ratio"), rows)
-
-
 def _policy_change() -> str:
     results = _Results("policy", "change/20,000 pairs/")
     rows = []
@@ -572,22 +561,6 @@ def _devices() -> str:
             text = f"{median(pauses):,.0f} ms, at worst {max(pauses):,.0f} ms"
             rows.append((f"failover, {parts[0]} one way, {parts[1]}", text))
     return results.table(("measure", "result"), rows)
-
-
-def _machine_table() -> str:
-    results = _Results("devices", "table/")
-    rows = []
-    for metric in (
-        "add a tenant",
-        "remove a tenant",
-        "check",
-        "read all counters",
-        "repair after a flush",
-    ):
-        few_ms, all_ms = (results.median(size, metric) for size in results.cases)
-        rows.append((metric, f"{few_ms:,.1f} ms", f"{all_ms:,.1f} ms", f"{all_ms / few_ms:.1f}"))
-    sizes = (f"{int(size):,} tenants" for size in results.cases)
-    return results.table(("CPU time to", *sizes, "ratio"), rows)
 
 
 def _workers() -> str:
@@ -1014,9 +987,7 @@ def _decisions() -> str:
 
 SECTIONS: dict[str, Callable[[], str]] = {
     "new-peer": partial(_first_reply, "new peer/"),
-    "strangers": partial(_first_reply, "strangers/"),
     "by-name": partial(_first_reply, "name/"),
-    "known-name": partial(_first_reply, "known name/"),
     "signed": partial(_first_reply, "signed/", "unsigned"),
     "known-peer": partial(_first_reply, "known peer/by address/"),
     "known-peer-by-name": partial(_first_reply, "known peer/by name/"),
@@ -1048,12 +1019,10 @@ SECTIONS: dict[str, Callable[[], str]] = {
     "engines": _engines,
     "large-cluster": _large_cluster,
     "policy": _policy,
-    "policy-packets": _policy_packets,
     "policy-change": _policy_change,
     "devices": _devices,
     "shared-tenants": _tenants,
     "workers": _workers,
-    "machine-table": _machine_table,
     "throughput": partial(_throughput, "direct/"),
     "relay": partial(_throughput, "relay/"),
     "headline": _headline,

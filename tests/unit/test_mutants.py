@@ -1,6 +1,5 @@
 """Each mutant (a fault injected into a copy of the product) still matches the current code."""
 
-import re
 import tomllib
 from pathlib import Path
 
@@ -20,9 +19,6 @@ def test_each_mutant_matches_exactly_one_place_in_the_code(fault: dict[str, str]
     assert fault["old"] != fault["new"]
 
 
-def test_the_documents_name_the_test_that_catches_each_mutant() -> None:
+def test_the_test_that_must_catch_each_mutant_exists() -> None:
     table = tomllib.loads((ROOT / "scripts/mutants/product.toml").read_text())["mutant"]
-    rows = re.findall(
-        r"^\| (.+) \| `(tests/.+)` \|$", (ROOT / "docs/internals/testing.md").read_text(), re.M
-    )
-    assert rows == [(fault["name"], fault["test"]) for fault in table]
+    assert [fault["test"] for fault in table if not (ROOT / fault["test"]).is_file()] == []

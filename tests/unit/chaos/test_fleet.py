@@ -215,10 +215,10 @@ def test_page_summary_and_entry_have_the_fleets_figures(played: History, tmp_pat
 def test_only_a_run_that_held_is_published_and_the_rest_of_the_guide_stays(
     played: History, tmp_path: Path
 ) -> None:
-    guide = tmp_path / "internals/chaos.md"
+    guide = tmp_path / "internals/benchmarks.md"
     guide.parent.mkdir()
     (tmp_path / "pictures").mkdir()
-    before = (publish_chaos.DOCS / "internals/chaos.md").read_text()
+    before = (publish_chaos.DOCS / "internals/benchmarks.md").read_text()
     guide.write_text(before)
     (tmp_path / writing.PLOT).write_text("a picture")
     ledger.write(tmp_path / ledger.NAME, ledger.entry(played, [Result("health", 0, "samples")]))
