@@ -40,6 +40,7 @@ nav:
       - deploy/first-day.md
       - deploy/ansible.md
       - deploy/install.md
+      - deploy/upgrade.md
       - deploy/firewalls.md
       - deploy/containers.md
       - deploy/wg-quick.md
