@@ -87,12 +87,9 @@ class _Results:
         return sum(self.median(case, metric) for metric in metrics if metric.endswith(suffix))
 
     def table(self, head: tuple[str, ...], rows: Iterable[tuple[str, ...]]) -> str:
-        """Return a table, followed by the date, commit and machine of its figures."""
-        origins = dict.fromkeys(
-            f"{origin.date} (commit {origin.commit}; {origin.machine})"
-            for _, origin in self._records
-        )
-        return f"{table(head, rows)}\nMeasured on {' and '.join(origins)}.\n"
+        """Return a table, followed by the machine that measured its figures."""
+        machines = dict.fromkeys(origin.machine for _, origin in self._records)
+        return f"{table(head, rows)}\nMeasured on {' and on '.join(machines)}.\n"
 
 
 def _first_reply(prefix: str, baseline_system: str = "by hand") -> str:
@@ -874,16 +871,6 @@ def _pair_size() -> str:
     return table(("idle tenants", *use, *times, "basis"), rows)
 
 
-def _pair_summary() -> str:
-    full = sizing.estimate_pair(SLOTS)
-    return (
-        f"The largest shared gateway that has run had {sizing.measured_pair().tenants:,} tenants."
-        f" By calculation, {SLOTS:,} idle ones use {full.memory_gb:.0f} GB and"
-        f" {full.idle_cores:.1f} cores on each machine, and fail over in {full.failover_s:.0f} s"
-        f" with {sizing.PAIR_CORES} cores.\n"
-    )
-
-
 def _busy_fleets() -> str:
     results = _Results("server_scale", "sizing/")
     own = "load without WireGuard"
@@ -981,7 +968,7 @@ def _decisions() -> str:
     lines = []
     for path in sorted((ROOT / "docs/adr").glob("*.md")):
         _, number, title = path.read_text().splitlines()[0].split(maxsplit=2)
-        lines.append(f"{number} [{title}](../adr/{path.name})\n")
+        lines.append(f"- [ADR {number.rstrip('.')}](../adr/{path.name}): {title}\n")
     return "".join(lines)
 
 
@@ -1034,7 +1021,6 @@ SECTIONS: dict[str, Callable[[], str]] = {
     "first-limit": _first_limit,
     "idle-tenants": _idle_tenants,
     "pair-size": _pair_size,
-    "pair-summary": _pair_summary,
     "busy-fleets": _busy_fleets,
     "further-peer": _further_peer,
     "overload": _overload,
