@@ -5,7 +5,6 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 
 from wgmap.clock import now
-from wgmap_chaos.checkers.deadlines import SLACK_S
 from wgmap_chaos.history.records import Unlocked
 from wgmap_chaos.lab.devices import StockDevice
 from wgmap_chaos.lab.errors import LabError
@@ -17,7 +16,7 @@ from wgmap_chaos.workloads.traffic import DATA_PORTS
 OWNER = "ada@example.net"
 OWNED = 2  # the position among a lab's devices of the one that has an owner
 UNLOCK_S = 6
-LOCKED_S = SLACK_S + 3.0
+LOCKED_S = 5.0  # well beyond the slack of the checker "deadlines"
 PACKETS_PER_S = 10.0
 
 

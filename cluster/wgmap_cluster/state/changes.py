@@ -63,6 +63,11 @@ def format_time(unix_time: int) -> str:
     return datetime.fromtimestamp(unix_time, UTC).isoformat()
 
 
+def parse_time(text: str) -> int:
+    """Convert a time in RFC 3339 to a Unix time."""
+    return int(datetime.fromisoformat(text).timestamp())
+
+
 def briefly(changes: Iterable[Change]) -> list[str]:
     """Return the phrases for the settings of a new row."""
     return [change.brief for change in changes]

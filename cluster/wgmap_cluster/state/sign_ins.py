@@ -4,10 +4,9 @@ A device accepts no sign-in from before it got its owner. Nor does any device of
 one from before one of them was locked, cut off or given a new key, except the sign-in that did so.
 """
 
-from datetime import datetime
-
 from msgspec.structs import replace
 
+from wgmap_cluster.state.changes import parse_time
 from wgmap_cluster.state.commands import Origin
 from wgmap_cluster.state.rows import Peer
 from wgmap_cluster.state.state import State
@@ -17,7 +16,7 @@ def end_at(device: Peer, origin: Origin, kept_s: int = 0) -> Peer:
     """Return a device that accepts no past sign-in, except the one at ``kept_s``."""
     if not device.spec.owner:
         return device
-    wall_s = int(datetime.fromisoformat(origin.wall).timestamp())
+    wall_s = parse_time(origin.wall) if origin.wall else 0  # A restore reads no clock.
     earliest_s = max(device.earliest_sign_in, wall_s)
     return replace(device, earliest_sign_in=earliest_s, kept_sign_in=kept_s)
 

@@ -3,8 +3,6 @@
 Nothing is written when an unlock runs out: gateways keep the deadline.
 """
 
-from ipaddress import ip_address
-
 from msgspec.structs import replace
 
 from wgmap.identifiers import PeerNumber
@@ -14,6 +12,7 @@ from wgmap_cluster.state.changes import format_time
 from wgmap_cluster.state.commands import Applied, Origin, Reason, RefusedError
 from wgmap_cluster.state.key_owners import owners_of_key
 from wgmap_cluster.state.peer_spec import normalize_owner
+from wgmap_cluster.state.prefixes import host, text
 from wgmap_cluster.state.rows import Peer, Tenant
 from wgmap_cluster.state.state import State
 
@@ -38,7 +37,8 @@ def set_unlock(state: State, command: commands.SetUnlock) -> Applied:
     if command.unlock == device.unlock:
         return Applied((new,), subjects=0)
     peers.check_revision(device, command.if_match)
-    terms = f"until {format_time(command.unlock.until)} from {ip_address(command.unlock.address)}"
+    address, _ = text(host(command.unlock.address)).split("/")
+    terms = f"until {format_time(command.unlock.until)} from {address}"
     is_owner = command.origin.by_owner
     proof = f"with MFA at {format_time(command.signed_in_s)}" if is_owner else "without MFA"
     entry = "unlock", device.name, f"{terms}, {proof}", device.tenant
