@@ -4,6 +4,7 @@ import re
 import shutil
 from collections.abc import Iterator
 from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
@@ -214,6 +215,7 @@ def test_what_is_typed_for_one_peer_reaches_no_namesake(window, site) -> None:
 
 @pytest.mark.drill
 @pytest.mark.skipif(not shutil.which("geckodriver"), reason="needs firefox and geckodriver")
+@pytest.mark.filterwarnings("ignore:Implicitly cleaning up <HTTPError 405")  # in Selenium's quit
 def test_firefox_makes_a_key_keeps_it_over_esc_and_saves_its_file(site, tmp_path) -> None:
     site.add_gateway()
     saved = tmp_path / "phone.conf"
@@ -355,6 +357,31 @@ def test_a_forms_advice_can_be_followed_in_it(window, site) -> None:
     window.says("label:has(#name) .note", "with “Replace”")
     window.click("#replace")
     submit(window, "Invitation")
+
+
+def test_the_help_desk_gives_a_device_an_owner_and_an_end_and_unlocks_it(window, site) -> None:
+    site.add_gateway()
+    window.go("peers")
+    window.click("#add-device")
+    window.type("#name", "laptop")
+    window.type("#owner", "ada@acme.example")
+    window.type("#until", f"Friday{ENTER}")
+    window.says("dialog", "is not like 4h")
+    window.fill("#until", f"3d{ENTER}")
+    window.click("#done")
+    window.go("peers", peer="default/laptop")
+    window.says("#panel", "access until")
+    window.click("#unlock")
+    window.click("#submit")
+    window.says("dialog", "is not connected")
+    window.type("#address", f"203.0.113.7{ENTER}")
+    window.says("#panel", "from 203.0.113.7")
+    window.click("#lock")
+    submit(window, "laptop is locked")
+    device = site.client.get("/v1/peers/laptop")
+    assert (device["owner"], device["unlocked_until"]) == ("ada@acme.example", None)
+    left = datetime.fromisoformat(device["until"]) - datetime.now(UTC)
+    assert timedelta(hours=71) < left <= timedelta(hours=72)
 
 
 def test_a_groups_address_is_edited_and_doubtful_changes_get_warnings(window, site) -> None:
