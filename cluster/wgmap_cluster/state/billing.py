@@ -61,13 +61,13 @@ def months_of(state: State, tenant: Tenant) -> tuple[MonthUsage, ...]:
     traffic = excess_over(totals_of(state, tenant.number), row.closed_totals)
     usage = MonthUsage(month, traffic, max(hosts, row.most_hosts), max(devices, row.most_devices))
     for part in closed:
-        if part.month == month:  # A wrong clock has closed it before its end.
+        if part.month >= month:  # A clock that was ahead has closed it.
             usage = _added(usage, part)
-    return *(each for each in closed if each.month != month), usage
+    return *(each for each in closed if each.month < month), usage
 
 
 class MonthJudge:
-    """Decides on the leader which month to open. Clocks that are briefly behind change nothing."""
+    """Decides on the leader which month to open. Clocks that are behind change no old bill."""
 
     def __init__(self) -> None:
         self._behind_since = inf
@@ -77,8 +77,25 @@ class MonthJudge:
         calendar = state.cluster.calendar
         is_behind = calendar is not None and month < calendar.month and not calendar.closing
         self._behind_since = min(self._behind_since, now) if is_behind else inf
-        is_trusted = not is_behind or now - self._behind_since >= STEP_BACK_S
+        is_trusted = not is_behind or _was_ahead(state, month, now - self._behind_since)
         return month >= EARLIEST_MONTH and is_trusted and is_due(state, month)
+
+
+def _was_ahead(state: State, month: int, shown_s: float) -> bool:
+    """Return whether to believe clocks that show an earlier month than the open one.
+
+    That is so at once if the calendar has jumped over months since, and never if it has gone
+    through several in their order.
+    """
+    months = [usage.month for usage in _months_of_cluster(state)]
+    later = [each for each in months if each > month]
+    has_jumped = months[0] <= month and later[0] > month + 1
+    return has_jumped or (len(later) == 1 and shown_s >= STEP_BACK_S)
+
+
+def _months_of_cluster(state: State) -> tuple[MonthUsage, ...]:
+    """Return the months of the tenant ``default``, which has existed in all of them."""
+    return months_of(state, next(state.tenants_after(None)))
 
 
 def is_due(state: State, month: int) -> bool:
@@ -128,7 +145,7 @@ def _closed(state: State, tenant: Tenant) -> Billing:
 
 def _expired(state: State) -> Iterator[DeletedTenant]:
     """Yield the deleted tenants that have no month of those that this closing will keep."""
-    kept = months_of(state, next(state.tenants_after(None)))[-KEPT_MONTHS:]
+    kept = _months_of_cluster(state)[-KEPT_MONTHS:]
     oldest = min((usage.month for usage in kept), default=BEFORE_FIRST_MONTH)
     return takewhile(lambda row: row.last_month < oldest, state.deleted_tenants.values())
 

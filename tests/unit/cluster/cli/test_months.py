@@ -131,6 +131,23 @@ async def test_clocks_must_be_behind_for_a_day_before_a_month_opens_again(cluste
     assert (is_due("1970-01", 5), is_due("2026-10", 5), is_due("2026-12", 5)) == (False, True, True)
 
 
+async def test_clocks_that_are_months_behind_open_no_closed_month(cluster: Cluster) -> None:
+    for month in "2026-12", "2027-01":
+        await begin(cluster, month)
+    judge, november = billing.MonthJudge(), parse_month("2026-11")
+    assert not any(judge.is_due(cluster.machine.state, november, now) for now in (0, 10**7))
+
+
+async def test_a_jump_over_months_is_undone_at_once_with_its_bytes(cluster: Cluster) -> None:
+    await relay(cluster, 1)
+    for month, size in ("2046-01", 20), ("2046-02", 300):
+        await begin(cluster, month)
+        await relay(cluster, size)
+    assert billing.MonthJudge().is_due(cluster.machine.state, parse_month("2026-11"), 0)
+    await begin(cluster, "2026-11")
+    assert (await bill(cluster, "2026-11"))["acme"] == 321
+
+
 async def test_a_new_tenant_of_an_old_name_and_number_has_a_row_of_its_own(
     cluster: Cluster,
 ) -> None:
