@@ -97,6 +97,7 @@ fuzz)
     seconds=${1:-60}
     fuzz "$seconds" codec corpus -max_len=2048
     fuzz "$seconds" uapi uapi -max_len=2048
+    fuzz "$seconds" files files -max_len=2048
     fuzz "$seconds" agent "" -max_len=2048 -len_control=0
     fuzz "$seconds" hostile hostile -max_len=256 -len_control=0
     WGMAP_API_SECONDS=$seconds WGMAP_API_SEED=$(date +%s) .venv/bin/pytest tests/integration/test_api.py

@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from fuzz.make_corpus import seeds
+from support.properties.files import check_file
 from support.properties.hostile_peer import check_siege
 from support.properties.lisp import check_bytes
 from support.properties.uapi import accept, check_answer
@@ -57,6 +58,12 @@ def test_the_uapi_parser_accepts_some_corpus_inputs() -> None:
 def test_no_corpus_input_of_a_hostile_peer_breaks_an_invariant(path: Path) -> None:
     reached = check_siege(path.read_bytes())
     assert reached[REACHES[path.name]], "the input no longer does what its name says"
+
+
+def test_no_file_breaks_a_reader_and_the_imports_find_rows_in_theirs() -> None:
+    files = (Path(__file__).parent / "files").iterdir()
+    imported = {path.name for path in files if check_file(path.read_bytes())}
+    assert imported >= {"english.csv", "german.csv", "hub.conf", "peers.jsonl"}
 
 
 def test_the_checks_of_a_hostile_peer_get_stamps() -> None:

@@ -21,6 +21,7 @@ from wgmap_cluster.cli.importing.rows import (
     Row,
     name_of,
 )
+from wgmap_cluster.cli.times import parse_end
 
 SEPARATORS = ",;\t|"
 MAX_HEADER_ROW = 30
@@ -41,13 +42,16 @@ COLUMNS = {
     "dns": "dns server",
     "endpoint": "endpunkt",
     "mtu": "",
+    "owner": "device owner, besitzer",
+    "until": "access until, end date, valid until, expires, gültig bis, enddatum",
 }
 _HOSTS = {"host", "agent"}
 _DEVICES = {"", "device", "site", "router", "phone", "gerät", "standort", "handy", "laptop"}
 _YES = {"yes", "y", "true", "1", "x", "ja", "j", "wahr"}
 _NO = {"no", "n", "false", "0", "-", "nein", "falsch"}
 _NONE = {"none", "no", "kein", "keiner", "nein"}
-_OF_DEVICES = "device_key", "dns", "endpoint", "mtu"
+_OF_DEVICES = "device_key", "dns", "endpoint", "mtu", "owner"
+_GERMAN_DATE = re.compile(r"([0-9]{2})\.([0-9]{2})\.([0-9]{4})")
 _SCIENTIFIC = re.compile(r"[0-9]([.,][0-9]+)?E\+[0-9]+")  # as Excel saves a long number
 
 
@@ -197,13 +201,15 @@ class _Reader:
         }
         if values.get("group"):
             fields["group"] = values["group"]
+        if values.get("until"):
+            fields["until"] = _end_date(values["until"])
         if kind in _HOSTS:
             return Row(line, "host", self._host_fields(fields, values))
         return Row(line, "device", self._device_fields(fields, values), wants_file=True)
 
     def _host_fields(self, fields: dict[str, Any], values: dict[str, str]) -> dict[str, Any]:
         if misplaced := [column for column in _OF_DEVICES if values.get(column)]:
-            raise ValueError(f"{misplaced[0]}: is only for a device, and a host makes its own key")
+            raise ValueError(f"{misplaced[0]}: is only for a device")
         if _flag(values, default=False):
             raise ValueError("exit: a host chooses its exit itself, with wgmap-agent exit-node")
         routes = _networks(values, "routes")
@@ -221,8 +227,7 @@ class _Reader:
         if values.get("device_key"):
             # A spreadsheet takes a key that begins with + for a formula, unless a quote is before.
             fields["key"] = values["device_key"].removeprefix("'")
-        if values.get("endpoint"):
-            fields["endpoint"] = values["endpoint"]
+        fields |= {column: values[column] for column in ("endpoint", "owner") if values.get(column)}
         if mtu := values.get("mtu"):
             fields["mtu"] = int(mtu) if mtu.isascii() and mtu.isdigit() and len(mtu) < 9 else mtu
         return fields
@@ -233,6 +238,17 @@ def _named(column: str, typed: str, *, is_host: bool = False) -> str:
         return name_of(typed, MAX_HOST_NAME) if is_host else name_of(typed)
     except ValueError as error:
         raise ValueError(f"{column}: {error}") from None
+
+
+def _end_date(cell: str) -> str:
+    """Convert a date to RFC 3339. A duration would mean another date in each repetition."""
+    text = _GERMAN_DATE.sub(r"\3-\2-\1", cell)
+    if not re.match("[0-9]{4}-", text):
+        raise ValueError(f"until: {cell!r:.40} is not like 2027-01-15 or 15.01.2027")
+    try:
+        return parse_end(text)
+    except ValueError as error:
+        raise ValueError(f"until: {error}") from None
 
 
 def _split(cell: str) -> list[str]:

@@ -19,7 +19,7 @@ from wgmap_cluster.cli.importing import csv_file, hub_file, json_file
 from wgmap_cluster.cli.importing.folder import Folder, invitation_path
 from wgmap_cluster.cli.importing.rows import Kind, Mistake, Options, Plan, Row
 
-__all__ = ["Options", "import_file"]
+__all__ = ["Options", "import_file", "parse_file"]
 
 MAX_FILE_BYTES = 256 << 20
 MAX_LISTED = 200  # errors, and peers in a warning
@@ -78,12 +78,13 @@ def _read(client: Client, path: Path, options: Options) -> Plan:
     if is_typed:
         client.progress.start()
     try:
-        return _parse(text, options)
+        return parse_file(text, options)
     except ConfigError as error:
         raise ConfigError(f"{describe(path)}: {error}") from error
 
 
-def _parse(text: str, options: Options) -> Plan:
+def parse_file(text: str, options: Options) -> Plan:
+    """Read a file of any kind. Raises ConfigError if no single line is the cause."""
     if hub_file.SECTION.search(text):
         return hub_file.read(text, options)
     if options.address or options.gateway_key or options.group or options.prefixes:

@@ -112,6 +112,18 @@ async def check_result(cluster: Cluster) -> None:
     assert open_invitations(cluster) == ["server"]
 
 
+async def test_a_list_gives_owners_and_end_dates(cluster: Cluster) -> None:
+    text = "Kunde;Gerät;Art;Besitzer;Gültig bis\n7;a;;Ada@x.example;15.01.2099\n7;b;host;;{}\n"
+    assert "line 3: until: '3d' is not like" in (await run(cluster, text.format("3d"))).err
+    for _ in range(2):
+        ended = await run(cluster, text.format("2099-01-15"))
+        assert (ended.code, "warning" in ended.err) == (0, False), ended.err
+    device = await json_of(cluster, "peer", "show", "a", "--tenant=7")
+    [invitation] = await json_of(cluster, "invitation", "list", "--tenant=7")
+    assert (device["owner"], device["until"][:9]) == ("ada@x.example", "2099-01-1")
+    assert invitation["until"] == device["until"]
+
+
 SAVED = {
     "clean": CLEAN.encode(),
     "Excel, English": CLEAN.replace("\n", "\r\n").encode("utf-8-sig"),
