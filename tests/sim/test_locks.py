@@ -158,6 +158,20 @@ def test_a_session_that_a_thief_has_made_before_an_unlock_ends_with_it(delay) ->
     assert site.reaches(site.phone, site.server)
 
 
+def test_a_session_that_a_thief_has_made_beside_a_dead_agent_ends_with_its_return() -> None:
+    site = owned()
+    unlock(site, 600)
+    site.first.stop()
+    thief = copy_of_phone(site)
+    for device in thief, site.phone:
+        device.up()
+        site.run(1)
+    site.first.start()
+    site.run(2)
+    assert site.reaches(site.phone, site.first)
+    assert not site.reaches(thief, site.first)
+
+
 def replay(site: Site, initiation: bytes) -> None:
     site.server.send_udp("device.init", 9, GATEWAY_ENDPOINT, initiation, len(initiation))
 

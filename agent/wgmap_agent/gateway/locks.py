@@ -27,11 +27,13 @@ class Lock:
     # newest timestamp when its sessions are replaced, and accepts such a one until it is reminded.
     replayed_to: IPAddress | None = None
     is_reminded: bool = False
+    is_adopted: bool = False  # A copy may have made a session while no agent was running.
 
     @classmethod
     def adopted(cls, until: float, source: IPAddress | None) -> Self:
         """Return the lock that the kernel has. It holds where it is, until a server says more."""
-        return cls(Deadline(until, source.packed if source else bytes(4)), source, until)
+        deadline = Deadline(until, source.packed if source else bytes(4))
+        return cls(deadline, source, until, is_adopted=True)
 
     def is_open(self, now: float) -> bool:
         """Return whether the kernel passes the device's packets."""

@@ -106,6 +106,8 @@ def is_abandoned(state: State, peer: Peer, clock: float, since: float = 0.0) -> 
 def _end(state: State, peer: Peer, new: Row, cause: Cause, origin: Origin) -> Applied:
     """Return the rows that suspend, revoke or delete a peer, and make all agents drop it."""
     rows, cluster = cut_off(state, peer, cause)
+    if isinstance(new, Peer):
+        new = sign_ins.end_at(replace(new, unlock=None), origin)
     rows += [new, *sign_ins.end_at_others(state, peer, origin)]
     if cause is not Cause.SUSPENDED:
         # With an invitation for this name, the host could come back under another key.

@@ -18,7 +18,12 @@ def end_at(device: Peer, origin: Origin, kept_s: int = 0) -> Peer:
         return device
     wall_s = parse_time(origin.wall) if origin.wall else 0  # A restore reads no clock.
     earliest_s = max(device.earliest_sign_in, wall_s)
-    return replace(device, earliest_sign_in=earliest_s, kept_sign_in=kept_s)
+    return keep(device, replace(device, earliest_sign_in=earliest_s), kept_s)
+
+
+def keep(old: Peer, new: Peer, signed_in_s: int) -> Peer:
+    """Return a changed device that still accepts a sign-in, if it did before the change."""
+    return replace(new, kept_sign_in=signed_in_s if old.accepts_sign_in(signed_in_s) else 0)
 
 
 def end_at_others(state: State, device: Peer, origin: Origin, kept_s: int = 0) -> list[Peer]:

@@ -67,7 +67,7 @@ def set_own_key(state: State, command: commands.SetOwnKey) -> Applied:
         device.number, device.name, b"", spec, command.origin, command.if_match
     )
     rows = (
-        replace(row, kept_sign_in=command.signed_in_s)
+        sign_ins.keep(state.peers[row.number], row, command.signed_in_s)
         if type(row) is Peer and row.spec.owner
         else row
         for row in peers.set_peer(state, change).rows

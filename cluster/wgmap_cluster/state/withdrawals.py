@@ -7,6 +7,7 @@ a peer or a token is revoked                       the same, and the peer's key 
 a peer or a tenant is suspended                    the same
 a peer or a tenant is deleted                      it is suspended
 a peer has another key, or is in another tenant    it is suspended
+a peer has a new owner, or an earlier end date     it is suspended
 =================================================  =========================================
 
 A deletion becomes a suspension because a restore is also how a mistaken deletion is undone. Nothing
@@ -18,6 +19,7 @@ everyday commands, so the copy stays valid, and its audit trail records each ste
 
 from collections.abc import Iterator
 from contextlib import suppress
+from math import inf
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -59,6 +61,16 @@ def was_restored_from(other: State, cluster_id: bytes) -> bool:
     """Return whether a state's cluster was made from any backup of the cluster with this ID."""
     rows = other.audit.values()
     return any(row.action == "restore" and cluster_id.hex() in row.detail for row in rows)
+
+
+def _cause_of_suspension(old: Peer, new: Peer) -> str | None:
+    """Return why a backup's peer would have a right that it has lost since, if it would."""
+    if (new.control_key, new.spec.stock_key) != (old.control_key, old.spec.stock_key):
+        return "rekeyed"
+    ends_earlier = (new.spec.until or inf) < (old.spec.until or inf)
+    if ends_earlier or new.spec.owner not in ("", old.spec.owner):
+        return "given an owner or an end date"
+    return "suspended" if new.suspended else None
 
 
 class Withdrawals:
@@ -138,7 +150,15 @@ class Withdrawals:
                 causes[peer] = _CAUSES[entry.action]
         return causes
 
+    def _end_sign_ins(self) -> None:
+        for peer in self._peers():
+            new = self._newer.peers.get(peer.number)
+            if peer.spec.owner and new and new.earliest_sign_in > peer.earliest_sign_in:
+                ended = replace(peer, earliest_sign_in=new.earliest_sign_in, kept_sign_in=0)
+                self._state.put(ended)
+
     def _end_peers(self) -> Iterator[Kept]:
+        self._end_sign_ins()
         audited = self._audited_ends()
         for peer in self._peers():
             new = self._newer.peers.get(peer.number)
@@ -152,10 +172,8 @@ class Withdrawals:
                 yield from self._revoke(peer)
             elif new.tenant != peer.tenant:
                 yield from self._suspend(peer, "moved", locks=True)
-            elif (new.control_key, new.spec.stock_key) != (peer.control_key, peer.spec.stock_key):
-                yield from self._suspend(peer, "rekeyed", locks=new.locked)
-            elif new.suspended:
-                yield from self._suspend(peer, "suspended", locks=new.locked)
+            elif cause := _cause_of_suspension(peer, new):
+                yield from self._suspend(peer, cause, locks=new.locked)
             elif not peer.suspended:  # After a resumption, agents reject its former ID.
                 self._state.put(replace(peer, id=new.id))
 

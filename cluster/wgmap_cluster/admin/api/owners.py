@@ -133,9 +133,9 @@ class Owners:
     ) -> OwnDeviceView:
         """Lock a device, and end the caller's other sign-ins."""
         device = self._find(name, owner)
-        # A lock passes every limit, so its repetition must write nothing.
-        if device.unlock or device.kept_sign_in != owner.signed_in_at:
-            await self._execute(SetUnlock(device.number, None, owner.signed_in_at, origin))
+        if device.unlock is None:  # Only the lock of an unlocked device passes every limit.
+            self._count_change(device)
+        await self._execute(SetUnlock(device.number, None, owner.signed_in_at, origin))
         return self._view(self._find(name, owner), owner)
 
     async def replace_own_key(
@@ -178,12 +178,16 @@ class Owners:
         if until is None:
             detail = "your sign-in is too old, or one of your devices has changed since"
             raise ForbiddenError(f"{Reason.OLD_SIGN_IN}: {detail}")
+        self._count_change(device)
+        return device, until
+
+    def _count_change(self, device: Peer) -> None:
+        """Raise TooFastError if a device's owner has made too many changes."""
         account = device.tenant, device.spec.owner
         if not self._changes.allows(account, now()):
             wait_s = ceil(self._changes.wait_s(account, now(), 1))
             detail = f"too many changes; wait {ceil(wait_s / 60)} min, or ask your help desk"
             raise TooFastError(detail, wait_s)
-        return device, until
 
     def _sign_in_lasts_until(self, device: Peer, owner: Person) -> int | None:
         tenant = require_tenant(self._machine.state, device.tenant)

@@ -163,13 +163,15 @@ def test_owners_and_staff_cannot_share_a_client(tmp_path) -> None:
 
 
 @pytest.mark.parametrize(
-    "change", ["device lock laptop", "device rekey laptop --yes", "lock", "key"]
+    "change",
+    ["device lock laptop", "device rekey laptop --yes", "peer suspend laptop", "lock", "key"],
 )
 async def test_a_lock_or_a_new_key_ends_the_unlock_and_older_sign_ins(site, change) -> None:
     stolen = site.token(age_s=600)
     await site.post("unlock", stolen)
     if " " in change:
         await site.run(f"{change} --tenant acme")
+        await site.run("peer resume laptop --tenant acme")
     else:
         body = {"key": new_key()} if change == "key" else {}
         assert (await site.post(change, site.token(), body))[0] == 200
@@ -199,14 +201,39 @@ async def test_an_earlier_sign_in_ends_a_later_one_and_goes_on_itself(site, acti
     assert (await site.post("unlock", desk))[0] == 200
 
 
-async def test_an_owners_repeated_lock_writes_nothing_and_the_help_desks_is_audited(site) -> None:
-    token = site.token()
-    await site.post("lock", token, {})
-    index = site.opened.cluster.log.index
-    assert (await site.post("lock", token, {}))[0] == 200
-    assert site.opened.cluster.log.index == index
+async def test_the_lock_of_a_locked_device_ends_sign_ins_and_is_audited_and_limited(site) -> None:
+    desk = site.token()
+    await site.post("lock", desk, {})
+    state = site.opened.cluster.machine.state
+    laptop = state.peer("laptop", state.tenant_named("acme").number)
+    state.put(replace(laptop, earliest_sign_in=laptop.earliest_sign_in - 30))  # Time has passed.
+    phone = site.token(age_s=10)
+    assert [(await site.post("lock", desk, {}))[0] for _ in range(5)] == [200] * 4 + [429]
+    assert (await site.post("unlock", phone))[0] == 403
+    assert [row["action"] for row in await site.run("audit --tenant acme")][-5:] == ["lock"] * 5
+
+
+@pytest.mark.parametrize("action", ["lock", "key"])
+async def test_a_change_of_one_device_revives_no_sign_in_at_another(site, action) -> None:
+    await site.run("device add phone --tenant acme --owner ada@acme.example")
+    old = site.token()
+    assert (await site.post(action, old, {"key": new_key()} if action == "key" else {}))[0] == 200
+    assert (await site.post("unlock", old, name="phone"))[0] == 403
+
+
+async def test_a_restore_undoes_no_end_date_no_owner_and_no_end_of_a_sign_in(site, tmp_path):
+    for name in "tech", "plain":
+        await site.run(f"device add {name} --tenant acme")
+    await site.run(f"backup {tmp_path}/old")
+    for change in "set tech --until 1h", "set plain --owner eve@acme.example":
+        await site.run(f"peer {change} --tenant acme")
     await site.run("device lock laptop --tenant acme")
-    assert [row["action"] for row in await site.run("audit --tenant acme")][-2:] == ["lock"] * 2
+    await site.run(f"backup {tmp_path}/newer")
+    async with serving(tmp_path / "new.sock") as new:
+        await json_of(new, "restore", f"{tmp_path}/old")
+    state = new.machine.state
+    assert {peer.name for peer in state.peers.values() if peer.suspended} == {"tech", "plain"}
+    assert not state.peer("laptop", state.tenant_named("acme").number).accepts_sign_in(from_now(-9))
 
 
 async def test_a_colleagues_key_is_refused_without_his_devices_name(site) -> None:
