@@ -50,6 +50,9 @@ peer add shop --tenant=acme --prefix=10.20.0.1/32 --control-key={key} --tag=web
 peer add stolen --tenant=acme --prefix=10.20.0.2/32 --control-key={key}
 peer revoke stolen --tenant=acme --yes
 device add phone --tenant=acme --key={key}
+tenant set acme --users=acme-org --unlock-for=8h
+device add notebook --tenant=acme --key={key} --owner=ada@acme.example --until=2099-01-15 --mtu=1400
+device unlock notebook --tenant=acme --address=203.0.113.7
 policy apply {policy} --tenant=acme --yes
 tenant add former --overlay=10.30.0.0/16 --pool=10.30.0.0/24
 device add tablet --tenant=former --key={key}

@@ -136,6 +136,14 @@ def test_release_0_4_is_recorded_with_its_new_fields_in_use(state: State) -> Non
     assert list(map(text, peer(state, "vrf", "hosted").spec.group_routes)) == ["10.40.50.0/24"]
 
 
+@pytest.mark.parametrize("release", ["0.5"], indirect=True)
+def test_release_0_5_is_recorded_with_its_new_fields_in_use(state: State) -> None:
+    acme, device = tenant(state, "acme"), peer(state, "notebook", "acme")
+    assert (acme.users, acme.unlock_s) == ("acme-org", 8 * 3600)
+    assert (device.spec.owner, device.spec.file.mtu) == ("ada@acme.example", 1400)
+    assert 0 < device.earliest_sign_in < device.unlock.until < device.spec.until
+
+
 def test_a_snapshot_and_the_log_after_it_give_the_same_state(release: Path, state: State) -> None:
     report = check_state(release / "server")
     assert 0 < report.snapshot_index < report.last_index
