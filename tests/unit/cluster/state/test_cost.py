@@ -57,6 +57,7 @@ from wgmap_cluster.state.rows import (
     ServerEndpoint,
     Token,
     Traffic,
+    Unlock,
 )
 from wgmap_cluster.state.state import State
 
@@ -120,6 +121,7 @@ def script(driver: Driver) -> Iterator[Command]:
     web = state.keys[key(1)]
     yield add(device("box", 2, "fd66::1:ff00/120", tenant=TENANT))
     yield set_peer(driver.machine, "box", tenant=TENANT, prefixes=())
+    yield from deadline_script(driver)
     yield set_peer(driver.machine, "web", tenant=TENANT, group=GATEWAY)
     yield register(1, 1, "10.66.200.1/32", tenant=TENANT)
     yield commands.Hold(GATEWAY, web, 0)
@@ -154,6 +156,18 @@ def script(driver: Driver) -> Iterator[Command]:
     yield commands.SetEndpoints("ms4", server(4).mesh_key, (ServerEndpoint("ms4", 1),), 2, ORIGIN)
     yield commands.SetObserved("ms4", server(4).mesh_key, bytes(4))
     yield from (commands.RetireServer("ms4", ORIGIN), commands.RemoveServer("ms4", ORIGIN))
+
+
+def deadline_script(driver: Driver) -> Iterator[Command]:
+    """Yield the commands for a device with an owner, and for a host with an end date."""
+    state = driver.machine.state
+    driver.done(set_peer(driver.machine, "box", tenant=TENANT, owner="ada"))
+    box = state.peer("box", TENANT).number
+    yield from (commands.SetUnlock(box, each, 0, ORIGIN) for each in (Unlock(9, bytes(4)), None))
+    yield commands.SetOwnKey(box, key(7), 0, ORIGIN)
+    driver.done(enrol("guest", 8, "10.66.100.1/32", tenant=TENANT))
+    driver.done(set_peer(driver.machine, "guest", tenant=TENANT, until=9))
+    yield commands.SuspendAtEnd(state.keys[key(8)], 9, ORIGIN)
 
 
 def usage_script() -> Iterator[Command]:
