@@ -314,10 +314,11 @@ def show_tenants(machine: Machine) -> tuple[int, str]:
 
 
 def usage(gateway: SharedGateway) -> Counter[str]:
-    """Return acme's totals at the server, without the other bytes, which heartbeats raise."""
+    """Return acme's totals at the server, without those that agents raise on their own."""
     rows = observation.admin_get(gateway.lab.file.servers[0].admin_socket, "/v1/usage")
     row = next(row for row in rows or () if row["tenant"] == "acme")
-    return Counter({name: row[name] for name in COUNTERS if not name.startswith("other")})
+    names = (name for name in COUNTERS if not name.startswith(("other", "host")))
+    return Counter({name: row[name] for name in names})
 
 
 def read_counters(namespace: Namespace) -> dict[str, int]:

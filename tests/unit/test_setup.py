@@ -49,7 +49,7 @@ def test_an_old_or_missing_node_is_named_before_anything_is_installed(
         (tmp_path / "node").chmod(0o755)
     done = set_up_without_apt(tmp_path, "browser", "npm")
     assert (done.returncode, done.stdout) == (1, "")
-    assert f"needs Node.js 26 or later, with npm (found: {version})" in done.stderr
+    assert f"need Node.js 26 or later, with npm (found: {version})" in done.stderr
 
 
 @pytest.fixture

@@ -23,13 +23,13 @@ from wgmap_cluster.cli.command import (
     confirmed_report,
     description_option,
     given,
-    invalid_answer,
     parse_duration,
     print_warnings,
     tenant_option,
     with_client,
     yes_option,
 )
+from wgmap_cluster.cli.device_files import merged_options, with_own_file, with_private_key
 from wgmap_cluster.cli.peers import list_options, list_report, owner_option
 from wgmap_cluster.cli.tables import format_local_time
 from wgmap_cluster.cli.times import until_option
@@ -37,10 +37,8 @@ from wgmap_cluster.cli.trust.environment import registrar_for
 from wgmap_cluster.cli.trust.registrar import Fields, Shown, group_path, peer_path
 
 if TYPE_CHECKING:
-    from wgmap.wg.keys import PrivateKey
     from wgmap_cluster.admin.api.devices import DeviceView
     from wgmap_cluster.admin.api.peers import SetView
-    from wgmap_cluster.peer_config.device_file import FileOptions
 
 LIST_COLUMNS = {
     "name": "name",
@@ -151,7 +149,7 @@ def add_device(client: Client, key: str | None, qr: Path | None, **options: Any)
     it prints the address of the page on which the owner makes the file.
     """
     typed = _pop_file_options(options)
-    chosen = _merged(None, typed)
+    chosen = merged_options(None, typed)
     options |= {"endpoint": chosen.view()["endpoint"], "mtu": typed["mtu"]}
     options |= {"dns": chosen.view()["dns"] or None, "no_dns": chosen.dns == () or None}
     rekey = _rekey_command(options["name"], options["tenant"])
@@ -192,7 +190,7 @@ def rekey_device(
         typed = _pop_file_options(query)
         view = _fetch_device(client, name, query["tenant"], typed)
         changes: dict[str, Any] = {"device_key": public_key}
-        if (options := _merged(view, typed).view()) != _merged(view, {}).view():
+        if (options := merged_options(view, typed).view()) != merged_options(view, {}).view():
             changes["file_options"] = view["file_options"] = options
         confirm(client, f"Disconnect any device that uses the current key of {name}?", yes=yes)
         registrar = registrar_for(client, view["tenant"])
@@ -283,49 +281,8 @@ def _fetch_device(client: Client, name: str, tenant: str | None, typed: Fields) 
 def _pop_file_options(options: dict[str, Any]) -> Fields:
     """Remove the choices for the file from a command's options. Raises ConfigError."""
     typed = {name: options.pop(name) for name in ("endpoint", "dns", "no_dns", "mtu")}
-    _merged(None, typed)
+    merged_options(None, typed)
     return typed
-
-
-def _merged(view: "DeviceView | None", typed: Fields) -> "FileOptions":
-    """Return the options that a device has stored, changed by those that the operator has typed."""
-    from wgmap_cluster.peer_config.device_file import FileOptions  # noqa: PLC0415  # slow to import
-
-    try:
-        stored = FileOptions.parse(_object(view, "file_options") if view else {})
-    except ConfigError as error:
-        raise invalid_answer(ConfigError(f"the device's file: {error}")) from error
-    return stored.merged(typed)
-
-
-def _object(view: Fields, key: str) -> Fields:
-    value = view.get(key)
-    return value if isinstance(value, dict) else {}
-
-
-def with_own_file(view: "DeviceView", typed: Fields) -> "DeviceView":
-    """Render a device's WireGuard configuration locally, replacing the server's untrusted text."""
-    from wgmap_cluster.peer_config.device_file import DeviceFile  # noqa: PLC0415  # slow to import
-
-    try:
-        file = DeviceFile.parse(_object(view, "file"))
-    except ConfigError as error:
-        raise invalid_answer(ConfigError(f"the device's file: {error}")) from error
-    _, dns, mtu = _merged(view, typed)
-    warnings = dict.fromkeys([*view["warnings"], *file.dns_warnings(dns)])
-    return {
-        **view,
-        "config": file.render(dns, mtu),
-        "dns": list(map(str, file.dns_servers(dns))),
-        "mtu": mtu,
-        "warnings": list(warnings),
-    }
-
-
-def with_private_key(config: str, key: "PrivateKey") -> str:
-    """Return a device's WireGuard configuration with the line PrivateKey."""
-    section, _, rest = config.partition("\n")
-    return f"{section}\nPrivateKey = {key.encode()}\n{rest}"
 
 
 def _resolver_hints(view: "DeviceView") -> list[str]:

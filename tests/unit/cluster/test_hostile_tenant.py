@@ -297,7 +297,7 @@ def test_padding_hides_no_change_from_the_audit_trail(driver: Driver) -> None:
     padding = tuple(prefix(f"fd66::{host}:1/128") for host in range(64))
     driver.done(set_peer(driver.machine, "a1", tenant=HOSTILE, prefixes=padding, tags=("root",)))
     details = [row.detail for row in driver.machine.state.audit_trail(before, HOSTILE).first(9)]
-    assert "".join(details).endswith("; tags root")
+    assert "".join(details).endswith("; tags root (was none)")
     assert max(map(len, details)) == audit.MAX_DETAIL
 
 

@@ -193,7 +193,7 @@ async def test_a_token_over_the_log_share_must_wait_but_can_still_revoke(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     waits_s: list[float] = []
-    monkeypatch.setattr(log_share, "TENANT_RATE", Rate(per_s=150.0, burst=13_000))
+    monkeypatch.setattr(log_share, "TENANT_RATE", Rate(per_s=150.0, burst=14_000))
     monkeypatch.setattr(executor, "now", lambda: sum(waits_s))
     monkeypatch.setattr(api_client, "time", Mock(sleep=waits_s.append))
     async with opening(tmp_path) as opened:

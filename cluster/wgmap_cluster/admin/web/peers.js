@@ -35,7 +35,7 @@ export class Peers extends List {
     const columns = [
       ["Name", (peer) => described(peer.name, peer.description), "name"],
       ...tenantColumn(),
-      ["State", (peer) => [statusChip(peer), " ", barrierChip(peer)], "bare"],
+      ["State", (peer) => [statusChip(peer), barrierChip(peer)], "bare"],
       ["DNS name", (peer) => mono(peer.dns_name), "bare line dns"],
       ["Prefixes", (peer) => words(peer.prefixes, "mono", MAX_WORDS), "bare line"],
       ["Tags", (peer) => words(peer.tags, "tag", MAX_WORDS), "bare line"],

@@ -14,7 +14,7 @@ from wgmap.text import one_line
 from wgmap_cluster.admin.api import imports
 from wgmap_cluster.admin.api.route import MAX_BODY_BYTES, parse
 from wgmap_cluster.cli.command import Report, repeatable
-from wgmap_cluster.cli.devices import with_own_file, with_private_key
+from wgmap_cluster.cli.device_files import with_own_file, with_private_key
 from wgmap_cluster.cli.importing import csv_file, hub_file, json_file
 from wgmap_cluster.cli.importing.folder import Folder, invitation_path
 from wgmap_cluster.cli.importing.rows import Kind, Mistake, Options, Plan, Row
