@@ -155,7 +155,7 @@ async def test_each_waiting_command_shows_a_progress_line_and_erases_it(
 
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(str(deaf))
-        listener.listen(64)  # connections are established, and nobody answers
+        listener.listen(2 * len(COMMANDS))  # connections are established, and nobody answers
         async with asyncio.TaskGroup() as tasks:
             for name, (given, text) in COMMANDS.items():
                 tasks.create_task(check(name, given, text))
