@@ -7,7 +7,7 @@ as by `git pull`.
 tenant  has
 ======  ===================================================================================
 acme    a policy, the routers cpe1 and cpe2, a site behind a stock router, a revoked device
-bolt    the phone, with an exit whose usage must be exact
+bolt    the phone, with an exit whose usage must be exact, and a hand-off to a hosted server
 vault   the signed hosts s1 and s2, of which s2 stays at the previous release
 ======  ===================================================================================
 
@@ -46,6 +46,8 @@ STAYS = "s2"
 OFFICE = "office"
 OFFICES_LAN = "10.20.60.1"
 STOLEN = "stolen"
+ROUTER = "router"  # of the hand-off
+HOSTED = "172.20.5.1"
 CHANGE_PAUSE_S = 2.0
 POLICY = """
 [rules.routers]
@@ -71,7 +73,7 @@ class Isp(Day):
     eids = ADDRESSES
 
     def __init__(self, site: Site, packages: Path) -> None:
-        more = "cpe2", "s1", "s2", OFFICE, STOLEN
+        more = "cpe2", "s1", "s2", OFFICE, STOLEN, ROUTER
         super().__init__(site, packages, previous_release.read(GUIDE), more)
         self.agents = list(ADDRESSES)
         self.usage = ExitUsage(self, "bolt", PHONE, GATEWAYS)
@@ -114,6 +116,7 @@ class Isp(Day):
         """Wait for every connection that the policies allow."""
         wait_for(self, "ms1", "wgmap status --check")
         wait_for(self, PHONE, self.ping_gateway())
+        wait_for(self, PHONE, ping(HOSTED))
         wait_for(self, OFFICE, f"{ping(ROUTERS_LAN)} -I {OFFICES_LAN}")
         wait_for(self, "cpe1", connect(ADDRESSES["cpe2"]))
         wait_for(self, "cpe2", ping(ADDRESSES["cpe1"]))
@@ -173,12 +176,29 @@ def add_signed_tenant(isp: Isp, patch: pytest.MonkeyPatch) -> None:
 
 def add_devices(isp: Isp) -> None:
     isp.type("tenant add")
-    isp.on("ms1", "wgmap tenant set bolt --gateway-exit")
+    networks = "--overlay 10.66.0.0/16 --overlay 172.20.0.0/16 --pool 10.66.0.0/24"
+    isp.on("ms1", f"wgmap tenant set bolt --gateway-exit {networks}")
     isp.connect_device(with_exit(isp.type("device add").output))
     isp.add_lan(OFFICE, OFFICES_LAN)
     for name, options in (OFFICE, "--route 10.20.60.0/24"), (STOLEN, ""):
         command = f"wgmap device add {name} --tenant acme --tag branch {options}"
         isp.connect_device(isp.on("ms1", command), name)
+
+
+def add_handoff(isp: Isp) -> None:
+    """Lead bolt over VXLAN to a router that has the hosted server's address."""
+    vxlan = "ip link add vx100 up type vxlan id 100 group 239.1.1.1 dev eth0 dstport 4789"
+    for name in GATEWAYS:
+        isp.on(name, f"ufw allow 4789/udp && {vxlan}")
+    addresses = f"ip address add 172.20.1.1/30 dev vx100 && ip address add {HOSTED} dev lo"
+    isp.on(ROUTER, f"{vxlan} && {addresses} && ip route add 10.66.0.0/16 via 172.20.1.2")
+    link = {"interface": "vx100", "addresses": ["172.20.1.2/30"], "next_hops": ["172.20.1.1"]}
+    instance_id = isp.wgmap("tenant show bolt")["instance_id"]
+    handoff = link | {"instance_id": instance_id, "routes": ["172.20.0.0/16"]}
+    variables = isp.checkout / "group_vars/shared_gateways.yml"
+    variables.parent.mkdir()
+    variables.write_text(json.dumps({"shared_gateway_handoffs": {"bolt": handoff}}))
+    isp.run("ansible-playbook wgmap.rollout.shared_gateways")
 
 
 def restrict_rights(isp: Isp) -> None:
@@ -206,6 +226,7 @@ def fleet(packages: Path) -> Iterator[Isp]:
         add_signed_tenant(isp, patch)
         isp.run("ansible-playbook wgmap.rollout.deploy --limit s1,s2")
         add_devices(isp)
+        add_handoff(isp)
         restrict_rights(isp)
         yield isp
 
