@@ -504,7 +504,12 @@ def test_the_data_and_control_ports_and_dns_are_counted(site: Site) -> None:
             site.send_as(CORE, port, destination, DATA)
             site.send(site.outside, destination, source_of(outside), DATA, DATA)
     counted = site.table.read_counters()["core"]
-    assert counted == TenantBytes(counted.epoch, other_in=6000, other_out=3000)
+    assert counted == TenantBytes(counted.epoch, other_in=6000, other_out=3000, host_out=1000)
+
+    with site.listen(site.outside, Endpoint.parse(INTERNET).port) as outside:
+        site.send_as(CORE, 51820, INTERNET, RESPONSE)
+        site.send(site.outside, INTERNET, source_of(outside), DATA, FORGED_DATA)
+    assert site.table.read_counters()["core"].host_in == 1000  # only the packet of a session
 
 
 def test_bytes_appended_to_a_handshake_or_cookie_do_not_evade_accounting(site: Site) -> None:
