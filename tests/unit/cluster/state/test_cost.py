@@ -243,6 +243,15 @@ def restore_script(driver: Driver, size: int) -> Iterator[Command]:
     yield commands.ConfirmUpgrade(commands.VERSION, ORIGIN)
 
 
+def peak_bytes_of(state: State, command: Command) -> int:
+    tracemalloc.start()
+    with suppress(RefusedError):
+        rules.decide(state, command)
+    _, peak_bytes = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    return peak_bytes
+
+
 def measure(driver: Driver, command: Command) -> Work:
     """Apply a command, and return the work that this takes after its proposer's searches."""
     command = completed(driver.machine.state, command)
@@ -254,11 +263,8 @@ def measure(driver: Driver, command: Command) -> Work:
         lines += 1
         return count
 
-    tracemalloc.start()
-    with suppress(RefusedError):
-        rules.decide(driver.machine.state, command)
-    _, peak_bytes = tracemalloc.get_traced_memory()
-    tracemalloc.stop()
+    # A first run also fills caches, which would hide a difference.
+    peak_bytes = min(peak_bytes_of(driver.machine.state, command) for _ in range(2))
     former = sys.gettrace()
     sys.settrace(count)
     result = driver.apply_bytes(data)
@@ -271,6 +277,7 @@ def measure_all(size: int) -> list[tuple[type, Work]]:
     with pytest.MonkeyPatch.context() as limits:  # Each new row must displace an old one.
         limits.setattr(audit, "MAX_ROWS", 10 * size)
         limits.setattr("wgmap_cluster.state.state.SMALL_CLUSTER_TENANTS", 1)
+        limits.setattr("wgmap_cluster.state.state._NUMBERS_PER_STEP", 5)
         limits.setattr(billing, "TENANTS_PER_COMMAND", 5)
         limits.setattr(quota, "TENANT_BYTES", 10**10)
         limits.setattr(peers, "MAX_REVOCATIONS", size)
