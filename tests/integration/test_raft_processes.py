@@ -103,8 +103,8 @@ async def test_a_kill_during_a_snapshot_or_compaction_loses_no_acknowledged_writ
     await victim.start(*STRACE, "-P", str(path), "-e", f"inject={call}:signal=KILL")
     # The victim sets the pace, because a server that lags writes no snapshot of its own.
     async with writing(busy, 12, only=victim):
-        code, _ = await victim.wait()
-    assert code == -signal.SIGKILL
+        code, errors = await victim.wait()
+    assert code == -signal.SIGKILL, errors
     assert path.exists(), "the file was left unfinished"
 
     async with writing(busy):
