@@ -176,7 +176,8 @@ def refused(server: ServerEntry, kind: str) -> int:
 def test_the_flooder_itself_is_served_within_its_limit(lab: Lab) -> None:
     server = lab.file.servers[0]
     with silenced(lab, "a4") as flooder:
-        with flooding(lab, flooder, server, "lookups"):
+        # Of plain lookups, a busy machine delivers fewer than the limit allows.
+        with flooding(lab, flooder, server, "lookups for 32 unknown EIDs each"):
             wait_until(lambda: refused(server, "lookups"), "its limit is reached")
         with Voice(flooder) as voice:
             reply = wait_until(
