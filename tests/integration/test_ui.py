@@ -409,7 +409,7 @@ def test_an_edit_does_not_overwrite_a_concurrent_edit(window: Browser, tmp_path:
         window.click("#submit")
         window.says("#panel h1", "cpe-potsdam-01")
         for text in ("10.66.1.0/24", "10.66.77.0/24", "unpaid", "site=potsdam"):
-            assert text in window.text("#panel .facts")
+            window.says("#panel .facts", text)
 
 
 def test_a_concurrent_change_stops_no_suspension_and_no_revocation_of_the_same_key(
