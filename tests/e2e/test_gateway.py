@@ -170,6 +170,16 @@ def without(lab: Lab, name: str, *chains: str) -> Iterator[None]:
 
     pid = member.pids["agent"]
     assert pid is not None
+
+    def is_at_rest() -> bool:
+        """Return whether the agent runs no nft, which would go on during the pause."""
+        for _ in range(5):
+            if lab.run(member.netns, "sh", "-c", f"pgrep --parent {pid} --exact nft || true"):
+                return False
+            time.sleep(SILENCE_S / 3)
+        return True
+
+    wait_until(is_at_rest, "the agent has written its rules")
     with paused(pid):
         lab.run(member.netns, "nft", "; ".join(f"flush chain inet {place}" for place in places))
         for place in places:
