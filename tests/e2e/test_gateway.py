@@ -194,23 +194,17 @@ def assert_stopped_by(
     lab: Lab, chains: list[str], attack: Callable[[], object], count: Count, member: str = "a1"
 ) -> None:
     """Assert that an attack fails, and that it succeeds without these chains of a member."""
+    for _ in range(3):
+        attack()
+        time.sleep(SILENCE_S / 3)  # No packet may arrive in this window.
+    assert count() == 0
 
     def succeeds() -> bool:
-        for _ in range(3):
-            attack()
-            time.sleep(SILENCE_S / 3)
-            if count():
-                return True
-        return False
+        attack()
+        return count() > 0
 
-    assert not succeeds()
-    # An agent that is paused in the middle of a repair may stop the attack too, so it gets time.
-    for rest_s in (0, 2, 5, 10, 30):
-        time.sleep(rest_s)
-        with without(lab, member, *chains):
-            if succeeds():
-                return
-    pytest.fail(f"the attack does not succeed without {chains}")
+    with without(lab, member, *chains):
+        wait_until(succeeds, f"the attack succeeds without {chains}")
 
 
 @contextmanager
