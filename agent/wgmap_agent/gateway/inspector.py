@@ -1,7 +1,7 @@
 """Answers the map servers' questions about devices (``wgmap.protocol.inspection``)."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from ipaddress import IPv6Address
 from typing import NoReturn
@@ -22,15 +22,24 @@ MAX_RESULTS = 32
 
 
 class Inspector:
-    """Answers from the gateway's core, after the pings that a question asks for."""
+    """Answers from the gateway's core, after the pings that a question asks for.
+
+    Only a scan of WireGuard shows a new session. So a question about a device that is in its
+    handshake, as far as the core knows, causes a scan first.
+    """
 
     def __init__(
-        self, core: Gateway, settings: Settings, send: Callable[[IPv6Address, bytes], None]
+        self,
+        core: Gateway,
+        settings: Settings,
+        send: Callable[[IPv6Address, bytes], None],
+        scan: Callable[[], Awaitable[None]],
     ) -> None:
         """``send`` takes a server's control address and a datagram."""
         self._core = core
         self._settings = settings
         self._send = send
+        self._scan = scan
         self._waiting = asyncio.Queue[tuple[IPv6Address, DeviceQuestion]]()
         self._measuring: set[int] = set()  # the nonces of questions
         self._results = BoundedDict[int, Pings | None](MAX_RESULTS)  # by nonce
@@ -43,7 +52,7 @@ class Inspector:
             return
         if not isinstance(question, DeviceQuestion) or question.nonce in self._measuring:
             return
-        if not question.pings or question.nonce in self._results:
+        if question.nonce in self._results or not (question.pings or self._is_connecting(question)):
             self._answer(server, question)
         elif len(self._measuring) < MAX_MEASUREMENTS:
             self._measuring.add(question.nonce)
@@ -55,10 +64,16 @@ class Inspector:
             while True:
                 tasks.create_task(self._measure(*await self._waiting.get()))
 
+    def _is_connecting(self, question: DeviceQuestion) -> bool:
+        peer = self._core.peers.get(PublicKey(question.key))
+        return self._core.is_holder and peer is not None and not peer.is_connected
+
     async def _measure(self, server: IPv6Address, question: DeviceQuestion) -> None:
+        if self._is_connecting(question):
+            await self._scan()
         result = None
         peer = self._core.peers.get(PublicKey(question.key))
-        prefixes = peer.prefixes if peer and peer.is_connected else ()
+        prefixes = peer.prefixes if question.pings and peer and peer.is_connected else ()
         paths = (
             (pool[1], prefix.network_address)
             for prefix in prefixes

@@ -1,10 +1,12 @@
 """Two members' cores, with the real responder and a model of WireGuard, in virtual time."""
 
+import asyncio
 import random
 from collections import Counter
 from dataclasses import replace
 from ipaddress import IPv6Address, ip_address, ip_network
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -14,6 +16,7 @@ from support.builders.gateway_server import GROUP, GatewayServer
 from support.builders.proofs import OTHER_SIGNER, certify, renew, trust_of
 from support.builders.state_machine import prefix
 from support.core_control import MAX_RETRY_WAIT_S, SCHEDULE_RTT_S, schedule_for
+from support.waiting import eventually
 from wgmap.addresses import Endpoint
 from wgmap.protocol import devices as protocol
 from wgmap.protocol import inspection, parts
@@ -33,6 +36,7 @@ from wgmap_agent.gateway import client, core
 from wgmap_agent.gateway.core import Gateway
 from wgmap_agent.gateway.feed import ChangeSet
 from wgmap_agent.gateway.initiation import InitiationReader
+from wgmap_agent.gateway.inspector import Inspector
 from wgmap_chaos.crowd import noise
 from wgmap_cluster.state.commands import NewPeer
 from wgmap_cluster.state.peer_spec import PeerSpec
@@ -725,6 +729,27 @@ def test_a_devices_last_handshake_and_bytes_outlast_its_session(world: World) ->
     gone = inspect(world, key.public)
     assert (gone.is_connected, gone.bytes_in) == (False, connected.bytes_in)
     assert (gone.handshake.age_s > core.SILENT_S, gone.bytes_in > 0) == (True, True)
+
+
+async def test_a_question_about_a_device_sees_a_session_that_began_after_the_last_scan(
+    world: World,
+) -> None:
+    key = world.enrol(10)
+    world.initiate(key)
+    world.run(0.1)
+    assert not inspect(world, key.public).is_connected
+
+    async def scan() -> None:
+        world.connect(key)
+
+    sent = []
+    inspector = Inspector(world.holder.core, Mock(), lambda _, data: sent.append(data), scan)
+    question = inspection.DeviceQuestion(1, bytes(key.public), name_of(key.public))
+    inspector.on_question(SERVERS[0], inspection.encode(question))
+    task = asyncio.create_task(inspector.run())
+    [answer] = await eventually(lambda: sent)
+    task.cancel()
+    assert inspection.decode_answer(answer).is_connected
 
 
 def test_a_former_key_that_still_tries_is_found_by_the_devices_name(world: World) -> None:

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import Counter
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -53,6 +53,12 @@ def test_a_gateway_without_sessions_only_checks_for_drift_unless_it_has_sites(
 ) -> None:
     runner.core = Mock(**({"bound": None, "has_sightings": False} | state))
     assert runner._longest_scan_pause_s() == pause_s
+
+
+async def test_questions_cause_at_most_one_scan_out_of_turn(runner: Runner) -> None:
+    runner._scan = AsyncMock()
+    await asyncio.gather(*(runner._scan_early() for _ in range(3)))
+    assert runner._scan.await_count == 1
 
 
 async def test_an_event_ends_one_long_pause() -> None:
