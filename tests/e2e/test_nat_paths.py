@@ -242,16 +242,16 @@ async def test_a_relayed_flow_survives_its_agent_and_its_server(lab: Lab) -> Non
     caller = lab.file.agents[SYMMETRIC]
     other = lab.file.agents[VISITED]
 
-    def relays(server: ServerEntry) -> bool:
+    def relays(server: ServerEntry, endpoint: Endpoint) -> bool:
         key = lab.run(server.netns, "wg", "show", server.control_interface, "public-key")
-        address = Endpoint.parse(tunnel(caller, other)["endpoint"]).address
-        return address in relay_prefix(PublicKey.parse(key.strip()))
+        return endpoint.address in relay_prefix(PublicKey.parse(key.strip()))
 
     async with flowing(caller, other) as record:
         await reconfigure(lab, [caller.name])
         await steady(record)
         assert set(range(max(record.returned) - nat_paths.STEADY)) <= record.returned.keys()
-        [server] = filter(relays, lab.file.servers)
+        endpoint = Endpoint.parse(tunnel(caller, other)["endpoint"])
+        [server] = (server for server in lab.file.servers if relays(server, endpoint))
         with lab.only_port(server.netns, 51821):  # the mesh
             await steady(record)
     assert counter(lab, caller, "tunnel_event_lost") == 0, "the session moved to another relay"
