@@ -10,7 +10,7 @@ ifeq ($(shell id -u),0)
 SHELL = scripts/as-root
 .SHELLFLAGS = bash -c
 endif
-PYTEST = .venv/bin/pytest -n auto --repeat-failed --durations=20 --junitxml=build/tests.xml
+PYTEST = .venv/bin/pytest -n auto --dist=loadgroup --repeat-failed --durations=20 --junitxml=build/tests.xml
 
 help: ## List the targets; start with demo or test
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "%-12s%s\n", $$1, $$2 }' Makefile
@@ -38,9 +38,10 @@ quick: check ## Run the checks, and the tests that are nearest to your changes (
 	@.venv/bin/python scripts/quick.py $(BASE)
 test: $(if $(T),setup,check) ## Run the checks and the quick tests (3 to 6 min); T=PATH runs all tests of a file
 	$(if $(T),.venv/bin/pytest $(T),$(PYTEST) -m "not slow and not drill") $(ARGS)
-test-all: check docs ## Run everything that CI runs (20 to 40 min); SHARD=1/3 runs a third of the tests
+test-all: check docs ## Run everything that CI runs (30 to 60 min); SHARD=1/3 runs a third of the tests
 	@scripts/setup.sh bird browser firewalls resolved rollout
-	$(PYTEST) -m "not drill" $(SHARD:%=--shard=%) $(ARGS)
+	$(if $(filter-out 1/%,$(SHARD)),,.venv/bin/pytest -m alone)
+	$(PYTEST) -m "not drill and not alone" $(SHARD:%=--shard=%) $(ARGS)
 test-long: setup ## Run a suite that is too long for CI; without SUITE=NAME, list the suites
 	@scripts/test-long.sh $(SUITE) $(ARGS)
 chaos: setup ## Kill, freeze and cut off servers under load (5 min): SCENARIO, ENGINE, SEED, ROUNDS, MINUTES, SERVERS, RESPONDERS, AGENTS, HOSTS, TENANTS

@@ -6,7 +6,7 @@ cd "$(dirname "$0")/.."
 usage() {
     cat <<'END'
 usage: make test-long SUITE=NAME [ARGS=...]
-  drills         restores, a change of engine, a huge UI, and the variants that CI omits (1 h)
+  drills         the costly tests and the variants that CI omits (2 h); ARGS=--shard=1/3 runs a third
   guarantees     the invariants, thousands of times under faults (1 h)
   first-contact  tunnel setup under every fault and delay (10 min)
   rotations      key rotations under flows; ARGS is their number in each of 8 cases (500)
@@ -65,7 +65,7 @@ shift
 
 case $suite in
 drills)
-    scripts/setup.sh browser firewalls rollout
+    scripts/setup.sh bird browser firewalls resolved rollout
     # CI gives each property test the same inputs in every run. Here they all draw new ones.
     pytest_verbosely -m "drill or hypothesis" --hypothesis-profile=drills "$@"
     ;;

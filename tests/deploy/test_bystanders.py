@@ -21,6 +21,7 @@ import pytest
 import yaml
 
 from support.ansible_plugins import COLLECTION, load
+from support.lanes import drill
 from support.processes.ansible import (
     MACHINE,
     UNREACHABLE,
@@ -152,6 +153,7 @@ def worked(played: Done, *tasks: str) -> list[str]:
 class TestRuns:
     """Real playbooks on fake hosts."""
 
+    @pytest.mark.drill
     def test_routers_are_deployed_in_batches_though_all_other_machines_of_the_run_have_failed(
         self, control: ControlHost
     ) -> None:
@@ -182,7 +184,7 @@ class TestRuns:
         assert sorted(left_out(played)) == ["a1", "a2"]
         assert "\x1b" not in left_out(played)["a2"]
 
-    @pytest.mark.parametrize("fault", ["ill", "cut off"])
+    @pytest.mark.parametrize("fault", ["ill", *drill("cut off")])
     def test_a_bad_release_stops_at_the_first_batch_with_a_living_agent(
         self, control: ControlHost, fault: str
     ) -> None:
@@ -195,6 +197,7 @@ class TestRuns:
         assert list(left_out(played)) == ["a1", "a2", "a3", "a4", "a5"]
         assert "The run has stopped" in played.output
 
+    @pytest.mark.drill
     @pytest.mark.parametrize(
         ("fault", "reason"), [("ill", "is not registered"), ("garbled", "does not tell its state")]
     )
@@ -207,6 +210,7 @@ class TestRuns:
         assert upgraded(control) == ["a1"], played.output
         assert f"a1 {reason}" in left_out(played)["a1"]
 
+    @pytest.mark.drill
     def test_no_faulty_machine_keeps_a_rollback_from_the_others(self, control: ControlHost) -> None:
         """The gateway and a1 have the release already. It cures a3, but not a2."""
         states = {"gw1": "ill", "a1": "ill", "a2": "ill", "a3": "well"}
@@ -221,6 +225,7 @@ class TestRuns:
         assert "a3" in upgraded(control), played.output
         assert list(left_out(played)) == ["a1", "a2"]
 
+    @pytest.mark.drill
     def test_an_agent_that_has_the_release_already_does_not_vouch_for_it(
         self, control: ControlHost
     ) -> None:
@@ -230,6 +235,7 @@ class TestRuns:
         played = control.play(inventory(control, agents=agents), "upgrade", "--tags=agents")
         assert upgraded(control) == ["a1", "a2"], played.output
 
+    @pytest.mark.drill
     def test_an_upgrade_stops_when_it_cuts_off_an_agent_that_was_faulty_before(
         self, control: ControlHost
     ) -> None:
@@ -242,6 +248,7 @@ class TestRuns:
         [spared] = {"a2", "a3"} - {cut_off}
         assert f"{cut_off} became unreachable" in left_out(played)[spared]
 
+    @pytest.mark.drill
     def test_an_agent_that_was_faulty_before_does_not_stop_an_upgrade(
         self, control: ControlHost
     ) -> None:

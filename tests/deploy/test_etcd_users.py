@@ -12,6 +12,7 @@ pytestmark = [pytest.mark.slow, needs_ansible]
 PAGE = Path(__file__).parents[2] / "docs/deploy/ansible.md"
 
 
+@pytest.mark.drill
 def test_the_guides_variables_give_each_server_its_own_user_and_others_may_share_one(
     tmp_path: Path, control: ControlHost
 ) -> None:

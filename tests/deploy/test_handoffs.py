@@ -65,7 +65,7 @@ def test_routes_that_were_withdrawn_by_hand_are_approved_again_only_with_overwri
         assert changes(former, overwrite=True, **shown)["commands"][-1] == APPROVE
 
 
-@pytest.mark.slow
+@pytest.mark.drill
 @needs_ansible
 def test_the_role_approves_a_route_once_and_leaves_its_withdrawal(control, tmp_path) -> None:
     def wgmap(command: str) -> Any:

@@ -86,6 +86,7 @@ def test_a_host_that_forges_ansible_facts_gets_only_its_own_invitation(
     assert played.code == 0, played.output
 
 
+@pytest.mark.drill
 def test_a_missing_tenant_is_made_before_its_host_is_invited(control: ControlHost) -> None:
     played, changes = enrol_liar(control, agent_tenant="acme")
     made = "tenant add acme --overlay 10.66.0.0/16"
@@ -114,6 +115,7 @@ esac
     assert deployed["peer default/liar"]["has_joined"]
 
 
+@pytest.mark.drill
 def test_a_refused_change_and_a_failed_restart_stop_no_other_tenant(control: ControlHost) -> None:
     """The cluster refuses a change in ``refused``, and ``broken`` is alone in its batch."""
     directory = control.directory

@@ -70,6 +70,7 @@ def test_a_missing_package_is_named_before_apt_runs(deployment: Deployment) -> N
     assert "foreign needs wgmap-agent 2.0 for arm64" in deployment.output
 
 
+@pytest.mark.drill
 def test_an_upgrade_takes_a_rebuilt_server_package_from_the_repository_and_awaits_the_restart(
     control: ControlHost,
 ) -> None:
@@ -111,6 +112,7 @@ def test_an_upgrade_takes_a_rebuilt_server_package_from_the_repository_and_await
     assert ran == ["apt-get update", download, "status", install, restart, "status"]
 
 
+@pytest.mark.drill
 def test_a_package_that_apt_does_not_list_fails_a_deployment_but_not_its_preview(
     control: ControlHost,
 ) -> None:

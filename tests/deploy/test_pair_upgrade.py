@@ -9,6 +9,7 @@ import pytest
 
 from rollout import previous_release
 from support.ansible_plugins import load, run_module
+from support.lanes import drill
 from support.processes.ansible import (
     MACHINE,
     ControlHost,
@@ -108,7 +109,7 @@ class Pair:
 
 
 @pytest.mark.parametrize(
-    ("playbook", "former", "release"), [("upgrade", OLD, NEW), ("rollback", NEW, OLD)]
+    ("playbook", "former", "release"), [("upgrade", OLD, NEW), *drill(("rollback", NEW, OLD))]
 )
 def test_the_standby_comes_first_and_the_address_stays(
     control: ControlHost, playbook: str, former: str, release: str
@@ -118,6 +119,7 @@ def test_the_standby_comes_first_and_the_address_stays(
     assert (played.code, pair.events) == (0, ["gw2", "gw1"]), played.output
 
 
+@pytest.mark.drill
 def test_a_standby_that_loses_a_tenant_stops_each_run_before_the_active_machine(
     control: ControlHost,
 ) -> None:
@@ -129,6 +131,7 @@ def test_a_standby_that_loses_a_tenant_stops_each_run_before_the_active_machine(
         assert "tenant bolt: broken" in played.output
 
 
+@pytest.mark.drill
 def test_a_tenant_that_neither_machine_served_does_not_block_an_upgrade(
     control: ControlHost,
 ) -> None:
@@ -139,6 +142,7 @@ def test_a_tenant_that_neither_machine_served_does_not_block_an_upgrade(
     assert (played.code, pair.events) == (0, ["gw2", "gw1"]), played.output
 
 
+@pytest.mark.drill
 def test_the_number_of_tenants_per_worker_is_written_only_if_set(
     tmp_path: Path, control: ControlHost
 ) -> None:

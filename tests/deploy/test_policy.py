@@ -54,6 +54,7 @@ def enrol(control: ControlHost, *arguments: str, code: int = 0, **agents: dict[s
     return played
 
 
+@pytest.mark.drill
 @pytest.mark.usefixtures("server")
 def test_an_invalid_policy_file_ends_the_run_before_any_change(
     control: ControlHost, tmp_path: Path
@@ -66,6 +67,7 @@ def test_an_invalid_policy_file_ends_the_run_before_any_change(
     assert client.get("/v1/audit") == audit
 
 
+@pytest.mark.drill
 @pytest.mark.usefixtures("server")
 def test_check_mode_only_shows_the_differences(control: ControlHost, tmp_path: Path) -> None:
     client = Client(tmp_path / "admin.sock")

@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from support.ansible_plugins import load
+from support.lanes import drill
 from support.processes.ansible import (
     MACHINE,
     UNREACHABLE,
@@ -109,7 +110,7 @@ class Cluster:
 class TestRuns:
     """Real playbooks on fake hosts. These keep their release, so a change runs with --check."""
 
-    @pytest.mark.parametrize(("formats", "offers"), [(OPEN, 1), (CONFIRMED, 0)])
+    @pytest.mark.parametrize(("formats", "offers"), [(OPEN, 1), *drill((CONFIRMED, 0))])
     def test_an_upgrade_offers_an_open_confirmation_and_never_makes_it(
         self, control: ControlHost, formats: dict[str, int], offers: int
     ) -> None:
@@ -131,8 +132,16 @@ class TestRuns:
         ("formats", "runs", "release"),
         [
             pytest.param(OPEN, NEW, OLD, id="before the confirmation"),
-            pytest.param(CONFIRMED, PATCHED, NEW, id="within a minor release"),
-            pytest.param({"format_version": 2}, OLD, NEW, id="the status has no newest format"),
+            pytest.param(
+                CONFIRMED, PATCHED, NEW, id="within a minor release", marks=pytest.mark.drill
+            ),
+            pytest.param(
+                {"format_version": 2},
+                OLD,
+                NEW,
+                id="the status has no newest format",
+                marks=pytest.mark.drill,
+            ),
         ],
     )
     def test_servers_move_to_a_release_that_reads_the_state(
@@ -152,6 +161,7 @@ class TestRuns:
         assert f"{release} would skip release 1.9." in played.output
         assert INSTALLING not in played.output
 
+    @pytest.mark.drill
     def test_a_shared_gateway_that_would_skip_one_stops_the_run_before_the_servers(
         self, control: ControlHost
     ) -> None:
@@ -166,6 +176,7 @@ class TestRuns:
         assert played.code == 0, played.output
         assert INSTALLING in played.output
 
+    @pytest.mark.drill
     def test_an_agent_that_would_skip_one_is_left_out_and_stops_no_server(
         self, control: ControlHost
     ) -> None:
@@ -178,6 +189,7 @@ class TestRuns:
         refusal = f"h1 has wgmap-agent 1.8, so {NEW} would skip release 1.9."
         assert played.output.index(INSTALLING) < played.output.index(refusal)
 
+    @pytest.mark.drill
     def test_agents_that_tell_no_release_keep_no_server_from_its_upgrade(
         self, control: ControlHost
     ) -> None:
@@ -205,6 +217,7 @@ class TestRuns:
         assert (played.code, played.output.count("changed=1")) == (0, changes), played.output
         assert cluster.confirmations == confirmations
 
+    @pytest.mark.drill
     def test_a_check_names_the_server_that_still_runs_the_previous_release(
         self, control: ControlHost
     ) -> None:
@@ -212,6 +225,7 @@ class TestRuns:
         assert played.code != 0
         assert f"different releases: ms1 {NEW}, ms2 {OLD}." in played.output
 
+    @pytest.mark.drill
     def test_a_refused_confirmation_fails_with_the_servers_reason(
         self, control: ControlHost
     ) -> None:

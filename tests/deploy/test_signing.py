@@ -133,6 +133,7 @@ def test_the_control_host_signs_an_invitation(control: ControlHost) -> None:
     assert "failed=1" not in output
 
 
+@pytest.mark.drill
 def test_a_host_whose_join_has_failed_is_invited_again(control: ControlHost) -> None:
     (control.directory / "trust/invited").touch()
     output, changes = play(control, "agents", peer=PEER | {"name": "other"})

@@ -56,6 +56,7 @@ def test_a_removal_uninstalls_only_a_machine_verified_to_be_that_server(
     assert ("failed=1" in played.output) == (server == "ms2"), played.output
 
 
+@pytest.mark.drill
 @pytest.mark.skipif(os.geteuid() != 0, reason="it writes to /run, as root")
 def test_a_reachable_servers_backup_is_saved_though_another_server_is_down(
     tmp_path: Path, control: ControlHost

@@ -129,6 +129,7 @@ def test_a_missing_gateway_key_is_named_before_any_change_and_is_not_made(
     assert not list(tmp_path.glob("edge.key")) + list(tmp_path.glob(".wgmap/edge.key"))
 
 
+@pytest.mark.drill
 def test_a_wrong_gateway_key_is_named_before_any_change(
     tmp_path: Path, control: ControlHost
 ) -> None:
@@ -138,12 +139,14 @@ def test_a_wrong_gateway_key_is_named_before_any_change(
     assert "Write the configuration" not in played.output
 
 
+@pytest.mark.drill
 def test_check_mode_makes_no_first_key(tmp_path: Path, control: ControlHost) -> None:
     played = install_gateway(control, gateway_inventory(tmp_path), "--check")
     assert played.code == 0, played.output
     assert not (tmp_path / ".wgmap").exists()
 
 
+@pytest.mark.drill
 def test_a_colleague_with_a_vaulted_key_and_stale_certificates_undoes_nothing(
     tmp_path: Path, control: ControlHost
 ) -> None:
@@ -226,6 +229,7 @@ def test_a_restore_without_the_right_key_contacts_no_server(
     assert "UNREACHABLE" not in played.output
 
 
+@pytest.mark.drill
 def test_colleagues_who_deploy_in_turn_are_told_of_no_manual_change(tmp_path: Path) -> None:
     socket_path = tmp_path / "admin.sock"
     client = Client(socket_path)

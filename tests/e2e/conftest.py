@@ -3,10 +3,10 @@
 import pytest
 
 from support.backends import BACKENDS
-from support.shared_lab import disposable_lab, lab, shared_lab
+from support.shared_lab import disposable_lab, lab, pytest_runtest_teardown, shared_lab
 from wgmap.wg.interface import Backend
 
-__all__ = ["backend", "disposable_lab", "lab", "shared_lab"]
+__all__ = ["backend", "disposable_lab", "lab", "pytest_runtest_teardown", "shared_lab"]
 
 
 @pytest.fixture(params=BACKENDS)

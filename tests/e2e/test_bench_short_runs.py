@@ -18,6 +18,7 @@ def run_short(benchmark: str, case: str, out: Path) -> samples.Series:
     return samples.group(samples.read_csv(out / f"{benchmark}.csv"))
 
 
+@pytest.mark.drill
 def test_the_simulated_fleet_counts_each_kind_that_the_sizing_needs(tmp_path: Path) -> None:
     series = run_short("messages", unit_costs.POLICY, tmp_path)
     for kind in ("all", "check", "handshake", "keepalive", "quiet probe", "sent bytes"):
@@ -29,6 +30,7 @@ def test_a_responder_answers_the_mix_of_a_survivor(tmp_path: Path) -> None:
     assert series["million/500 hosts", "unanswered"] == [0]
 
 
+@pytest.mark.drill
 def test_each_command_of_the_benchmark_succeeds_at_a_real_server(tmp_path: Path) -> None:
     assert run_short("commands", "requests", tmp_path)["requests/backup/10 peers", "server"][0] > 0
 

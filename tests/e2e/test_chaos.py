@@ -39,6 +39,7 @@ JUDGED = (
 )
 
 
+@pytest.mark.alone
 def test_the_guarantees_hold_through_a_few_rounds_of_chaos(tmp_path: Path) -> None:
     faults = FaultsSection(kinds=ROUNDS, hold_s=(2.0, 3.0))
     scenario = Scenario(faults=faults, minimums=dict.fromkeys(JUDGED, 1))

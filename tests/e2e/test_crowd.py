@@ -19,7 +19,7 @@ from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.namespace import socket_in
 from wgmap_chaos.workloads import client_host
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow]
+pytestmark = [pytest.mark.netns, pytest.mark.drill]
 
 STUCK_S = 240.0
 

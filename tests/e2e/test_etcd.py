@@ -18,7 +18,7 @@ from wgmap_chaos.lab import founding
 from wgmap_chaos.lab.etcd.cluster import EtcdCluster
 from wgmap_chaos.workloads.flow import Flow
 
-pytestmark = pytest.mark.netns
+pytestmark = [pytest.mark.netns, pytest.mark.three_servers]
 
 BRIDGE_ADDRESS = "192.0.2.250"
 RECONNECT_S = 270.0  # WireGuard replaces an idle session after two minutes.

@@ -14,6 +14,7 @@ import pytest
 from support.connections import open_socket
 from support.documents import pages
 from support.lab import COMMAND_S, Lab, program, running_lab
+from support.lanes import drill
 from support.processes import firewalls
 from support.signals import kill
 from support.waiting import TIME_SCALE, wait_until
@@ -77,7 +78,7 @@ class Site:
         return drops
 
 
-@pytest.fixture(params=COMMANDS)
+@pytest.fixture(params=["ufw", *drill("firewalld")])
 def site(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Site]:

@@ -42,6 +42,7 @@ def collect_replies(lines: Iterable[str], answered: set[int], is_done: Event) ->
             answered.add(int(reply[1]))
 
 
+@pytest.mark.drill
 def test_a_router_gets_64_prefixes_while_ip_fragment_reassembly_is_unavailable(
     tmp_path: Path,
 ) -> None:

@@ -23,6 +23,7 @@ import pytest
 from formats.stored import entries_in
 from support.connections import never_limit_icmp, open_socket
 from support.lab import Lab, program, running_lab
+from support.lanes import drill
 from support.netns import paused
 from support.owned_twins import empty_twin_chain
 from support.signals import kill
@@ -494,7 +495,7 @@ async def test_a_flood_leaves_socket_buffer_space_for_devices_while_wireguard_go
 
 
 @pytest.mark.guarantee
-@pytest.mark.parametrize("unused", ["10.66.64.0", "fd66::7:0:0"])
+@pytest.mark.parametrize("unused", ["10.66.64.0", *drill("fd66::7:0:0")])
 def test_a_scan_by_one_device_does_not_starve_the_lookups_of_other_devices(
     site: Lab, phone: StockDevice, unused: str
 ) -> None:
@@ -757,6 +758,7 @@ def test_a_gateway_that_cannot_start_keeps_no_device(site: Lab, phone: StockDevi
     wait_for_reply(phone.netns, site.agent("a3").eids[0])
 
 
+@pytest.mark.drill
 def test_rules_and_tables_follow_a_control_port_that_replaces_a_dead_one(site: Lab) -> None:
     member = site.agent("a2")
     host = Namespace(member.netns)
@@ -803,6 +805,7 @@ def test_a_revoked_device_is_cut_off_for_good(site: Lab) -> None:
     assert device.ping(RESOLVERS[0], SILENCE_S) is None
 
 
+@pytest.mark.drill
 def test_status_says_why_a_gateway_cannot_start_and_leaving_the_group_removes_the_gateway(
     site: Lab,
 ) -> None:

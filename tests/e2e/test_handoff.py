@@ -295,6 +295,7 @@ def test_a_neighbour_on_the_link_never_reaches_the_machine(isp: Isp) -> None:
     assert "inet" not in shown
 
 
+@pytest.mark.drill
 def test_the_cluster_and_the_doctor_name_a_router_that_does_not_answer(isp: Isp) -> None:
     standby = isp.gateway.standby()
     port = "link", "set", f"seat{standby.seat}"
@@ -328,6 +329,7 @@ def test_a_tenant_keeps_its_slot_while_its_interface_is_made_anew(isp: Isp) -> N
     assert "NOARP" in machine.namespace.ip("link", "show", INTERFACES["acme"])
 
 
+@pytest.mark.drill
 def test_a_new_supervisor_adds_missing_fallback_routes_and_keeps_the_link(isp: Isp) -> None:
     machine = isp.active
     acme = machine.namespace_of("acme")
@@ -351,6 +353,7 @@ def test_a_new_supervisor_adds_missing_fallback_routes_and_keeps_the_link(isp: I
     isp.wait_until_connected("acme")
 
 
+@pytest.mark.drill
 def test_a_wrong_entry_and_a_missing_interface_harm_only_their_tenants(isp: Isp) -> None:
     machine = isp.gateway.standby()
     uplink = machine.host.port.host

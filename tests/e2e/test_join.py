@@ -23,7 +23,7 @@ from wgmap_chaos.lab.inventory import BareHost
 from wgmap_chaos.lab.observation import agent_status
 from wgmap_chaos.lab.ping import first_reply_ms
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow]
+pytestmark = [pytest.mark.netns, pytest.mark.three_servers, pytest.mark.slow]
 
 
 class Ended(NamedTuple):
@@ -91,6 +91,7 @@ def test_only_one_of_two_hosts_can_join_with_a_single_use_invitation(lab: Lab) -
     )
 
 
+@pytest.mark.drill
 def test_a_new_machine_takes_over_while_a_server_is_dead(lab: Lab) -> None:
     """The new machine gets the name and the addresses of the old one."""
     host = lab.file.hosts[3]
@@ -151,6 +152,7 @@ def test_all_hosts_of_an_inventory_join_at_once(tmp_path: Path) -> None:
         assert names == {f"node{number}" for number in range(1, 13)}
 
 
+@pytest.mark.drill
 def test_a_clone_is_noticed_everywhere_and_joins_as_a_new_host(lab: Lab) -> None:
     original, clone = hosts = lab.file.hosts[5:7]
     line = lab.wgmap("invite")
@@ -181,6 +183,7 @@ def test_a_name_that_is_taken_is_refused(lab: Lab) -> None:
     assert (done.returncode, done.stdout, done.stderr) == (1, "", f"wgmap: {taken}\n")
 
 
+@pytest.mark.drill
 def test_expiry_blocked_udp_and_a_lost_quorum_have_their_own_messages(lab: Lab) -> None:
     """The hosts wait at the same time. This test is the last one: it leaves two servers dead."""
     hosts = lab.file.hosts[:3]

@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 import pytest
 
 from support.lab import Lab, running_lab
+from support.lanes import drill
 from support.netns import Namespace, paused
 from support.overlay import is_up
 from wgmap_chaos.faults.packet_loss import losing, notifications
@@ -21,7 +22,7 @@ def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
         yield running
 
 
-@pytest.mark.parametrize("delay_ms", [0, 100])
+@pytest.mark.parametrize("delay_ms", [*drill(0), 100])
 def test_after_a_ping_the_tunnel_is_up_at_both_ends(lab: Lab, delay_ms: int) -> None:
     """The reply comes before the handshake has ended."""
     source, target = lab.file.agents

@@ -10,7 +10,6 @@ from random import Random
 import pytest
 
 from support.lab import leftovers, program, running_lab
-from support.lanes import drill
 from support.waiting import eventually, wait_until
 from wgmap.clock import now
 from wgmap.wg.keys import PrivateKey
@@ -25,7 +24,13 @@ from wgmap_chaos.workloads.operators import operate
 
 # The Raft library gives up a connection after half a minute.
 CUT_S = 35.0 if os.environ.get("WGMAP_LONG") else 4.0
-pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.guarantee, pytest.mark.real_starts]
+pytestmark = [
+    pytest.mark.netns,
+    pytest.mark.three_servers,
+    pytest.mark.drill,
+    pytest.mark.guarantee,
+    pytest.mark.real_starts,
+]
 
 
 def peer(number: int) -> dict[str, object]:
@@ -33,7 +38,6 @@ def peer(number: int) -> dict[str, object]:
     return {"name": f"p{number}", "prefixes": [f"fd66::1:{number:x}/128"], "control_key": key}
 
 
-@pytest.mark.drill
 def test_three_servers_keep_every_raft_guarantee_under_faults(tmp_path: Path) -> None:
     history = Runner(scenario.load("raft"), "tests/e2e/test_log_chaos.py", [1, 2, 3]).run(tmp_path)
     results = checkers.check(history)
@@ -60,7 +64,7 @@ async def test_a_write_without_a_quorum_is_recorded_as_failed(tmp_path: Path) ->
     assert (call.server, call.outcome) == ("ms1", Outcome.FAIL), call
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, *drill(signal.SIGINT)])
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_an_interrupted_chaos_run_leaves_nothing_behind(
     number: signal.Signals, tmp_path: Path
 ) -> None:
@@ -83,7 +87,6 @@ def test_an_interrupted_chaos_run_leaves_nothing_behind(
     assert list(temporary.iterdir()) == []
 
 
-@pytest.mark.drill
 async def test_a_follower_rejoins_after_a_long_partition_without_disrupting_the_cluster(
     tmp_path: Path,
 ) -> None:

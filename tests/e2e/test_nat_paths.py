@@ -21,7 +21,7 @@ from wgmap_chaos.lab.namespace import Namespace, socket_in
 from wgmap_chaos.workloads import nat_paths
 from wgmap_chaos.workloads.nat_paths import flowing, handshake, steady, tunnel, wait_for_path
 
-pytestmark = pytest.mark.netns
+pytestmark = [pytest.mark.netns, pytest.mark.three_servers]
 # No NAT that keeps ports has two residents. Whichever started second would get another port, and
 # lose it in ``expire_probes``, so its later paths would depend on the order of events.
 NATS = ("a2=keep", "a3=change", "a4,a8=symmetric", "a5=cgnat", "a6=firewall", "a7=keep")

@@ -133,6 +133,7 @@ def test_the_host_returns_to_udp_and_falls_back_again(lab: Lab) -> None:
     assert server_status(lab, guest)["transport"] == "tls"
 
 
+@pytest.mark.drill
 def test_without_the_tls_setting_no_traffic_flows_and_doctor_names_the_setting(lab: Lab) -> None:
     peer, guest = lab.file.agents
     server = lab.file.servers[0]

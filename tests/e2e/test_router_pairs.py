@@ -162,6 +162,7 @@ def test_traffic_follows_keepalived(pair: Lab, tmp_path: Path, delay_ms: float) 
         assert_served(pair, wait_for_roles(pair)[0])
 
 
+@pytest.mark.drill
 def test_either_router_of_a_pair_serves_alone_without_a_floating_address(pair: Lab) -> None:
     pair.wgmap("group", "set", "pair", "--no-address")
     # The members can agree on the former holder while the other one's claim is being committed.

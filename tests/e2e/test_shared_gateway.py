@@ -30,6 +30,7 @@ import pytest
 from support.builders.policies import rule
 from support.connections import Outcome, attempt, drain, listening, never_limit_icmp, open_socket
 from support.lab import enlarge_cluster, execute, program, running_lab
+from support.lanes import drill
 from support.signals import kill
 from support.waiting import TIME_SCALE, TIMEOUT_S, wait_until
 from wgmap.clock import now
@@ -601,6 +602,7 @@ def test_a_tenant_that_exhausts_its_conntrack_quota_causes_no_loss_for_other_ten
             conntrack.flush()
 
 
+@pytest.mark.drill
 def test_the_machine_shows_the_notes_of_a_tenants_agent_and_stays_healthy(
     gateway: SharedGateway,
 ) -> None:
@@ -702,6 +704,7 @@ def test_a_frozen_tenant_is_named_and_repaired_and_spares_its_neighbour(
         reconnect(gateway, "evil")
 
 
+@pytest.mark.drill
 def test_a_frozen_worker_is_named_and_loses_no_packet(gateway: SharedGateway) -> None:
     machine = holder(gateway)
     gateway.wait_until_serving(*TENANTS)
@@ -722,7 +725,7 @@ def reconnect(gateway: SharedGateway, tenant: str) -> None:
     gateway.wait_for_ping(gateway.phones[tenant], HOST)
 
 
-@pytest.mark.parametrize("part", ["link", "namespace", "directory"])
+@pytest.mark.parametrize("part", ["link", *drill("namespace", "directory")])
 def test_a_slot_that_has_lost_a_part_is_made_anew(gateway: SharedGateway, part: str) -> None:
     standby = gateway.standby()
     gateway.wait_until_serving(*TENANTS)
@@ -747,6 +750,7 @@ def test_a_flushed_table_is_written_anew(gateway: SharedGateway) -> None:
     wait_until(lambda: len(read_counters(standby.namespace)) == count > 0, standby.describe)
 
 
+@pytest.mark.drill
 def test_a_new_number_of_tenants_per_worker_moves_the_unsigned_tenants(
     gateway: SharedGateway,
 ) -> None:
@@ -772,6 +776,7 @@ def test_a_new_number_of_tenants_per_worker_moves_the_unsigned_tenants(
     assert re.search(r"evil +2 +0-24 +served", show_tenants(standby)[1])
 
 
+@pytest.mark.drill
 def test_a_namespace_with_too_many_neighbours_is_replaced(gateway: SharedGateway) -> None:
     standby = next(machine for machine in gateway.machines if machine is not holder(gateway))
     gateway.wait_until_serving(*TENANTS)
@@ -870,6 +875,7 @@ def test_a_wiped_standby_takes_over_and_usage_accounting_continues(gateway: Shar
     wait_until(lambda: has_role(old, "acme", holds=False), old.describe)
 
 
+@pytest.mark.drill
 def test_a_floating_address_on_both_machines_is_reported(gateway: SharedGateway) -> None:
     def cluster_status() -> str:
         return gateway.lab.wgmap("status", check=False)
@@ -1078,6 +1084,7 @@ def test_suspension_and_deletion_leave_nothing_behind(gateway: SharedGateway) ->
         reconnect(gateway, "basic")
 
 
+@pytest.mark.drill
 @pytest.mark.guarantee
 def test_in_a_large_cluster_no_byte_is_lost_at_a_stop_or_a_deletion(gateway: SharedGateway) -> None:
     machine = holder(gateway)

@@ -20,7 +20,7 @@ from wgmap_chaos.lab.gateways import PUBLIC_NAME
 from wgmap_chaos.lab.shared_gateway import BARE_HOSTS, Machine, SharedGateway
 from wgmap_chaos.lab.topology import PUBLIC
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow]
+pytestmark = [pytest.mark.netns, pytest.mark.drill]
 TENANT = "acme"
 WEB = str(PUBLIC[0])
 PORT = 7777

@@ -23,6 +23,7 @@ def own_lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
         yield lab
 
 
+@pytest.mark.drill
 def test_the_ui_shows_a_dead_server_a_revocation_and_a_new_contact(own_lab: Lab) -> None:
     first, _, last = own_lab.file.servers
     with browser() as window, proxied(first.admin_socket) as proxy:

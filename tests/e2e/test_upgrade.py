@@ -18,7 +18,12 @@ from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.workloads import preshared_keys
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.real_starts]
+pytestmark = [
+    pytest.mark.netns,
+    pytest.mark.three_servers,
+    pytest.mark.slow,
+    pytest.mark.real_starts,
+]
 PACKETS = 400  # 100 a second, which outlasts an offer of the higher key and its first repeats
 
 

@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.guarantee]
 MAX_ROUNDS = 20  # It only ends a run whose faults no longer have an effect.
 
 
-@pytest.fixture(params=["embedded", "etcd"])
+@pytest.fixture(params=["embedded", *drill("etcd")])
 def etcd(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[EtcdCluster | None]:
     if request.param == "embedded":
         yield None

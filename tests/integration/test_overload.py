@@ -145,6 +145,7 @@ def datagram(kind: str, number: int, again: int) -> bytes:
     return request(prefix(7), nonce=nonce, refresh=refresh)
 
 
+@pytest.mark.drill
 def test_each_priority_class_counts_its_own_dropped_requests(
     server: Server, sources: Sources
 ) -> None:

@@ -158,6 +158,7 @@ def test_a_hundred_thousand_peers_are_searched_without_loading_the_whole_list(
         wait_for_count(window, "1 peer")
 
 
+@pytest.mark.drill
 def test_scrolling_loads_the_next_page_of_rows(window: Browser, tmp_path: Path) -> None:
     with opened(window, tmp_path, 1000):
         window.go("peers")
@@ -213,6 +214,7 @@ def test_peers_are_filtered_by_state_tag_address_and_tenant(
         assert not window.count("img")
 
 
+@pytest.mark.drill
 def test_a_thousand_tenants_are_searchable_and_the_url_keeps_the_filters(
     window: Browser, tmp_path: Path
 ) -> None:
@@ -288,6 +290,7 @@ def tour(window: Browser, customers: int) -> None:
     window.wait_for("#billable")
 
 
+@pytest.mark.drill
 def test_no_view_or_dialog_loads_all_tenants(window: Browser, tmp_path: Path) -> None:
     client = Client(tmp_path / "admin.sock")
     customers = 220
@@ -521,6 +524,7 @@ def test_a_click_is_not_lost_while_the_list_changes(window: Browser, tmp_path: P
         window.says("#panel h1", "cpe-berlin-01")
 
 
+@pytest.mark.drill
 def test_a_row_keeps_the_focus_while_the_list_changes(window: Browser, tmp_path: Path) -> None:
     with opened(window, tmp_path, 5) as server:
         window.go("peers")
@@ -564,6 +568,7 @@ def test_a_server_outage_and_its_recovery_show_in_health_and_timeline(
         window.wait_for('.timeline [data-event="reachable"]')
 
 
+@pytest.mark.drill
 def test_charts_fetch_the_history_once_and_then_only_new_samples(
     window: Browser, tmp_path: Path
 ) -> None:
@@ -633,6 +638,7 @@ def test_the_contacts_map_updates_live_and_filters_by_peer(window: Browser, tmp_
         window.says(".map .empty", "No notifications to or about nobody")
 
 
+@pytest.mark.drill
 def test_a_peers_panel_and_its_contacts_map_link_to_each_other(
     window: Browser, tmp_path: Path
 ) -> None:
@@ -822,6 +828,7 @@ def test_a_device_gets_a_config_whose_private_key_stays_in_the_browser(
         window.says("dialog", "lacks the line PrivateKey")
 
 
+@pytest.mark.drill
 @needs_qr_encoder
 def test_without_the_qr_encoder_the_dialog_offers_the_file_and_the_next_one_tries_again(
     window: Browser, tmp_path: Path
@@ -853,6 +860,7 @@ def test_without_the_qr_encoder_the_dialog_offers_the_file_and_the_next_one_trie
         window.wait_for("#code")
 
 
+@pytest.mark.drill
 def test_each_dialog_for_a_devices_file_offers_the_choice_of_dns(
     window: Browser, tmp_path: Path
 ) -> None:
@@ -1034,6 +1042,7 @@ def test_the_sign_in_link_works_once_and_survives_a_reload(window: Browser, tmp_
             window.open("about:blank")
 
 
+@pytest.mark.drill
 def test_a_new_link_for_the_same_port_works_in_the_old_tab(window: Browser, tmp_path: Path) -> None:
     socket = tmp_path / "admin.sock"
     with ui_server(socket, 5):

@@ -149,6 +149,7 @@ def test_a_form_outlasts_a_confirmation_an_error_esc_and_a_reload(window, site) 
     wait_for_value(window, "#name", "cpe-berlin-01")
 
 
+@pytest.mark.drill
 def test_a_field_that_a_colleague_has_changed_too_shows_both_values(window, site) -> None:
     open_berlin(window)
     window.click("#edit")
@@ -309,6 +310,7 @@ def test_on_a_slow_link_no_key_or_button_acts_on_what_was_shown_before(window, s
 # What a page shows can be searched for.
 
 
+@pytest.mark.drill
 def test_the_audit_trails_time_is_found_in_any_zone_and_a_tenant_in_any_case(window, site) -> None:
     site.server.do("tenants")
     site.client.change("PATCH", BERLIN, {"description": "Shop"})
@@ -384,6 +386,7 @@ def test_the_help_desk_gives_a_device_an_owner_and_an_end_and_unlocks_it(window,
     assert timedelta(hours=71) < left <= timedelta(hours=72)
 
 
+@pytest.mark.drill
 def test_a_groups_address_is_edited_and_doubtful_changes_get_warnings(window, site) -> None:
     site.add_gateway()
     window.go("peers", peer="default/access")

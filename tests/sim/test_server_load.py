@@ -32,7 +32,7 @@ def test_a_servers_death_and_return_cause_no_lookup_and_few_checks() -> None:
     assert HOSTS <= messages_by_server(after_return, "check")[0] <= 3 * HOSTS
 
 
-@pytest.mark.slow
+@pytest.mark.drill
 def test_an_agent_sends_no_more_than_the_targets_allow_and_about_what_the_sizing_counts() -> None:
     load = fleet_load.measure()
     for target in messages.BENCHMARK.targets:

@@ -185,7 +185,7 @@ def differences() -> dict[object, tuple[float, float]]:
     }
 
 
-@pytest.mark.slow
+@pytest.mark.drill
 def test_simulated_hosts_send_what_agents_send_while_a_server_dies_and_returns() -> None:
     assert differences() == {}
 

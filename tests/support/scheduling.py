@@ -1,9 +1,10 @@
 """A pytest plugin that orders the test files, and spreads them over workers and machines.
 
-Each worker takes one file after another. The files without real time come first: their failures are
-final, and they would take the CPU from a lab's daemons. In both parts the longest file comes first,
-so that all workers end together. The files that use a worker's shared lab come last, because that
-lab takes a quarter of a CPU even while it idles.
+Each worker takes one file after another. An idle lab with three servers takes a third of a CPU, and
+twice that on a slow machine, where three such labs leave nothing for the tests. So their files form
+one queue for every two CPUs, and each queue goes to a single worker. The other workers begin with
+the files without real time, whose failures are final. The longest file comes first, so that all
+workers end together. The files that use a shared lab follow each other, so that it starts once.
 
 ``tests/durations.json`` has each file's seconds in the quick and the slow lane, and
 ``make test-all ARGS=--record-durations`` rewrites it. Outdated figures only cost some minutes.
@@ -22,6 +23,7 @@ from support.lanes import is_real_time
 
 DURATIONS = "tests/durations.json"
 UNKNOWN_S = 10.0  # for a file without a record
+CPUS_PER_CLUSTER = 2
 MAX_WORKERS = 12  # Each has a lab, and Linux's default limits allow only so many namespaces.
 
 
@@ -58,15 +60,22 @@ def pytest_configure(config: pytest.Config) -> None:
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_auto_num_workers() -> int:
     """Return the workers for ``-n auto``: one more than the CPUs, as real-time tests often wait."""
-    return min(len(os.sched_getaffinity(0)) + 1, MAX_WORKERS)
+    return min(_count_cpus() + 1, MAX_WORKERS)
+
+
+def _count_cpus() -> int:
+    return len(os.sched_getaffinity(0))
 
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
-    """Hand out whole files, in the order of the collection."""
-    from xdist.scheduler import LoadFileScheduling  # noqa: PLC0415  # absent where it is not used
+    """Hand out whole groups and whole files, in the order of the collection."""
+    from xdist.scheduler import LoadGroupScheduling  # noqa: PLC0415  # absent where it is not used
 
-    class Scheduling(LoadFileScheduling):  # it has no types
+    class Scheduling(LoadGroupScheduling):  # it has no types
+        def _split_scope(self, nodeid: str) -> str:
+            return file_of(super()._split_scope(nodeid))
+
         def _reschedule(self, node: Any) -> None:
             # A worker needs its next file only to start its last test. xdist would send it earlier,
             # and so queue the longest files, which have few tests, behind each other.
@@ -99,7 +108,15 @@ def pytest_collection_modifyitems(
     names = split(seconds, count)[number - 1]
     left_out = [item for name in sorted(files.keys() - set(names)) for item in files[name]]
     config.hook.pytest_deselected(items=left_out)
-    names.sort(key=lambda name: (is_real_time(name), _shared_lab_rank(files[name])))
+    clusters = {name: seconds[name] for name in names if _runs_cluster(files[name])}
+    names.sort(
+        key=lambda name: (name not in clusters, is_real_time(name), _shares_lab(files[name]))
+    )
+    if config.getoption("loadgroup", default=False):
+        queues = split(clusters, max(1, min(_count_cpus(), MAX_WORKERS) // CPUS_PER_CLUSTER))
+        for index, queue in enumerate(queues):
+            for item in (item for name in queue for item in files[name]):
+                item.add_marker(pytest.mark.xdist_group(f"clusters-{index}"))
     items[:] = [item for name in names for item in sorted(files[name], key=_damages_lab)]
 
 
@@ -120,11 +137,15 @@ def split(seconds: Mapping[str, float], count: int) -> list[list[str]]:
     return shards
 
 
-def _shared_lab_rank(tests: list[pytest.Item]) -> int:
-    """Return 0 for a file without the shared lab, 1 for three servers, and 2 for one server."""
-    if not any("shared_lab" in getattr(test, "fixturenames", ()) for test in tests):
-        return 0
-    return 2 if tests[0].get_closest_marker("one_server") else 1
+def _shares_lab(tests: list[pytest.Item]) -> bool:
+    return any("shared_lab" in getattr(test, "fixturenames", ()) for test in tests)
+
+
+def _runs_cluster(tests: list[pytest.Item]) -> bool:
+    """Return whether a file has a lab with three servers or more: its own, or the shared one."""
+    if tests[0].get_closest_marker("three_servers"):
+        return True
+    return _shares_lab(tests) and not tests[0].get_closest_marker("one_server")
 
 
 def _damages_lab(test: pytest.Item) -> bool:

@@ -1,7 +1,7 @@
 """The lab that most end-to-end tests share: servers ms1 to ms3 and agents a1 to a4.
 
-Each worker of pytest has its own. Modules with the marker ``one_server`` share a patient lab that
-has only ms1.
+Each worker of pytest has its own, until it comes to a file that needs none. Modules with the
+marker ``one_server`` share a patient lab that has only ms1.
 
 After each test, faults are reset and the lab's health is checked. If the lab stays unhealthy, that
 test fails and the next one gets a new lab. A test must itself restart the daemons that it kills,
@@ -10,7 +10,7 @@ and restore the addresses and peers that it changes.
 
 import os
 import signal
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
@@ -66,6 +66,9 @@ class SharedLab:
         self._stack.close()
 
 
+_SHARED_LAB = pytest.StashKey[SharedLab]()
+
+
 def reset_faults(lab: Lab) -> None:
     """Remove delay, loss and added firewall tables, and resume paused daemons."""
     with suppress(RelayError):  # Without delay or loss no relay runs.
@@ -109,9 +112,22 @@ def problems(lab: Lab) -> list[str]:
 
 
 @pytest.fixture(scope="session")
-def shared_lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SharedLab]:
+def shared_lab(
+    tmp_path_factory: pytest.TempPathFactory, pytestconfig: pytest.Config
+) -> Iterator[SharedLab]:
     with ExitStack() as stack:
-        yield SharedLab(tmp_path_factory, stack)
+        pytestconfig.stash[_SHARED_LAB] = SharedLab(tmp_path_factory, stack)
+        yield pytestconfig.stash[_SHARED_LAB]
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> Generator[None]:
+    """Take the lab down before a file that does not begin with it, to free its CPU time."""
+    yield
+    is_new_file = nextitem is not None and nextitem.path != item.path
+    is_needed = "shared_lab" in getattr(nextitem, "fixturenames", ())
+    if is_new_file and not is_needed and _SHARED_LAB in item.config.stash:
+        item.config.stash[_SHARED_LAB].close()
 
 
 @pytest.fixture

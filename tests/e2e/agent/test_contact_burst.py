@@ -25,6 +25,7 @@ pytestmark = [pytest.mark.netns, pytest.mark.real_starts, pytest.mark.slow]
 log = logging.getLogger(__name__)
 
 
+@pytest.mark.drill
 @pytest.mark.parametrize("delay_ms", DELAYS_MS)
 def test_a_burst_of_first_contacts_loses_nothing_and_settles(delay_ms: int) -> None:
     run = Run(short=True)

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from support.lab import Lab, execute, program, running_lab
+from support.lanes import drill
 from support.netns import Namespace
 from support.signals import kill
 from support.waiting import wait_until
@@ -210,8 +211,10 @@ def test_doctor_reports_a_wrong_wall_clock(
     ("host", "hook", "rule", "why"),
     [
         ("a1", "output", "udp dport 51822", "this host's firewall blocks outgoing packets"),
-        ("a1", "input", "udp sport 51822", "this host's firewall drops the answers"),
-        ("ms1", "input", "udp dport 51822", "no answer"),
+        *drill(
+            ("a1", "input", "udp sport 51822", "this host's firewall drops the answers"),
+            ("ms1", "input", "udp dport 51822", "no answer"),
+        ),
     ],
 )
 def test_doctor_reports_where_udp_is_blocked(

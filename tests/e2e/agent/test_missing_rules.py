@@ -110,6 +110,7 @@ def test_a_host_whose_flushed_rules_cannot_be_put_back_is_offline_until_they_can
     site.wait_until_working()
 
 
+@pytest.mark.drill
 def test_a_role_whose_table_is_refused_fails_its_command_and_is_shown_by_the_servers(
     site: Site,
 ) -> None:

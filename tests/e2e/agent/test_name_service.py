@@ -86,6 +86,7 @@ def test_a_query_through_systemd_resolved_sets_up_the_tunnel(lab: Lab, bus: Bus)
         assert_query_sets_up_tunnel(lab, agent, peer, lambda: wait_for_names(lab, bus, "at all"))
 
 
+@pytest.mark.drill
 def test_the_settings_in_systemd_resolved_are_restored_after_each_disruption(
     lab: Lab, bus: Bus
 ) -> None:
@@ -110,6 +111,7 @@ def test_the_settings_in_systemd_resolved_are_restored_after_each_disruption(
         )
 
 
+@pytest.mark.drill
 def test_a_program_that_keeps_overwriting_the_dns_settings_is_reported_as_a_problem(
     lab: Lab, bus: Bus
 ) -> None:

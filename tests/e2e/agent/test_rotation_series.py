@@ -102,6 +102,7 @@ def total(lab: Lab, counter: str) -> int:
     return sum(lab.agent_status(agent)["counters"].get(counter, 0) for agent in lab.file.agents)
 
 
+@pytest.mark.drill
 @pytest.mark.parametrize(("ends", "early", "delay_ms"), CASES)
 async def test_repeated_key_rotations_under_traffic_lose_no_packet_with_early_packets(
     lab: Lab, ends: int, early: str, delay_ms: int

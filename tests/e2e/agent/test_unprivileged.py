@@ -38,6 +38,7 @@ def running_agent(lab: Lab, *launcher: str) -> Iterator[None]:
             execute(*command, "down", *config)
 
 
+@pytest.mark.drill
 @pytest.mark.parametrize(
     ("capability", "message"),
     [("net_raw", "which needs CAP_NET_RAW"), ("net_admin", "needs root or CAP_NET_ADMIN")],

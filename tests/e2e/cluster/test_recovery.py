@@ -17,7 +17,7 @@ from wgmap.errors import WgmapError
 from wgmap_chaos.lab import observation, shell
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow]
+pytestmark = [pytest.mark.netns, pytest.mark.three_servers, pytest.mark.slow]
 
 PATIENCE_S = 90.0
 RECONNECT_S = 270.0  # WireGuard replaces an idle session after two minutes.
@@ -50,6 +50,7 @@ def mtu(lab: Lab, netns: str, agent: AgentEntry) -> int:
     return int(link["mtu"])
 
 
+@pytest.mark.drill
 def test_an_agent_runs_on_the_machine_of_a_server(site: Lab) -> None:
     peer, agent, _ = site.file.agents
     netns = site.file.servers[0].netns

@@ -25,7 +25,7 @@ from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
 from wgmap_cluster.log.raft.directory import WAL_NAME
 from wgmap_cluster.runtime.state_dir import make_keys
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow]
+pytestmark = [pytest.mark.netns, pytest.mark.three_servers, pytest.mark.slow]
 
 
 @contextmanager
@@ -180,6 +180,7 @@ def test_a_server_that_lost_its_log_is_reported_by_itself_and_the_cluster_and_re
     wait_until(lambda: together(four, list(four.file.servers)), "all four")
 
 
+@pytest.mark.drill
 def test_a_server_that_was_down_during_its_removal_learns_of_the_removal(four: Lab) -> None:
     first, *_, fourth = four.file.servers
     end(fourth)
@@ -189,6 +190,7 @@ def test_a_server_that_was_down_during_its_removal_learns_of_the_removal(four: L
     end(fourth)
 
 
+@pytest.mark.drill
 def test_a_server_that_starts_late_gets_its_vote_under_a_leader_that_it_does_not_know(
     four: Lab,
 ) -> None:

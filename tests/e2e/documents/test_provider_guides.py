@@ -19,11 +19,13 @@ pytestmark = [
 ]
 
 
+@pytest.mark.drill
 def test_the_internet_reaches_a_customers_public_addresses(tmp_path: Path) -> None:
     with machines(tmp_path, "p", HOSTS | {"cpe": 20}) as shells:
         follow(("customers/public-addresses",), shells)
 
 
+@pytest.mark.drill
 def test_a_phone_reaches_a_hosted_server_and_the_internet_by_the_hand_off(tmp_path: Path) -> None:
     with machines(tmp_path, "h", HOSTS | {"phone": 20}) as shells:
         try:

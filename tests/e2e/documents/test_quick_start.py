@@ -11,7 +11,12 @@ from support.documents.reader import follow
 from support.documents.shell import PROGRAMS, shell
 from support.lab import chaos, leftovers
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.real_starts]
+pytestmark = [
+    pytest.mark.netns,
+    pytest.mark.three_servers,
+    pytest.mark.slow,
+    pytest.mark.real_starts,
+]
 
 
 def test_the_quick_starts_commands_work_as_printed(tmp_path: Path) -> None:

@@ -24,7 +24,12 @@ from wgmap_chaos.lab import observation
 from wgmap_chaos.lab.inventory import ServerEntry
 
 LONG = bool(os.environ.get("WGMAP_LONG"))
-pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(3600 if LONG else 900)]
+pytestmark = [
+    pytest.mark.netns,
+    pytest.mark.three_servers,
+    pytest.mark.slow,
+    pytest.mark.timeout(3600 if LONG else 900),
+]
 ROUNDS = 30 if LONG else 1
 STALENESS_S = 1.0
 _LOG = logging.getLogger(__name__)

@@ -5,7 +5,7 @@
 
 import pytest
 
-from support.lanes import slow
+from support.lanes import drill, slow
 from support.sim.handshake.keys import DOWNGRADED, STORM, STUCK, UNSAFE, Bounds, KeyChecker
 from wgmap.wg.keys import PresharedKey
 from wgmap_agent.core.data import key_exchange
@@ -48,11 +48,13 @@ def describe(bounds: Bounds) -> str:
         Bounds(renewals=1, restarts=1),
         Bounds(renewals=1, reboots=1),
         *slow(
+            (Bounds(renewals=1, resets=1, restarts=1, reboots=1, replays=1),),
+        ),
+        *drill(
             (Bounds(kem_uses=9, renewals=4),),
             (Bounds(kem_uses=6, renewals=1, restarts=2),),
             (Bounds(kem_uses=6, renewals=1, reboots=2),),
             (Bounds(kem_uses=7, renewals=1, reboots=1, replays=1),),
-            (Bounds(renewals=1, resets=1, restarts=1, reboots=1, replays=1),),
         ),
     ],
     ids=describe,

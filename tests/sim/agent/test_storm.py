@@ -33,7 +33,7 @@ def run_and_find_peak(lab: Lab, servers: Iterable[ServerHost]) -> int:
     return max(per_second.values())
 
 
-@pytest.mark.slow
+@pytest.mark.drill
 def test_a_lost_server_and_its_return_cause_no_message_storm() -> None:
     """In no second does a server get a message from nearly every agent."""
     lab = Lab(seed=1, delay=0.01, agents=AGENTS)

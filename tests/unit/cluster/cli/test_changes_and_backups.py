@@ -130,7 +130,7 @@ def write(path: Path, peers: list[dict[str, object]]) -> str:
     return str(path)
 
 
-@pytest.mark.slow
+@pytest.mark.drill
 @pytest.mark.usefixtures("tenant_of_lines")
 async def test_importing_10000_peers_is_batched_and_idempotent(
     cluster: Cluster, tmp_path: Path

@@ -124,7 +124,7 @@ def test_the_progress_tests_cover_every_command() -> None:
     assert commands == set(COMMANDS) | ALONE
 
 
-@pytest.mark.slow
+@pytest.mark.drill
 async def test_each_waiting_command_shows_a_progress_line_and_erases_it(
     cluster: Cluster, tmp_path: Path
 ) -> None:
