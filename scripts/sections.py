@@ -183,7 +183,7 @@ def _contacts() -> str:
 
 def _messages() -> str:
     results = _Results("messages")
-    cases = unit_costs.NO_POLICY, unit_costs.POLICY, unit_costs.PREVIOUS
+    cases = unit_costs.NO_POLICY, unit_costs.POLICY
     loads = [unit_costs.counts(case, unit_costs.HOUR) for case in cases]
     sent = sorted({kind for load in loads for kind in unit_costs.messages_in(load)})
     titles = {kind: kind for kind in sent} | {
@@ -201,7 +201,7 @@ def _messages() -> str:
 
 def _failover_messages() -> str:
     results = _Results("messages")
-    cases = unit_costs.NO_POLICY, unit_costs.POLICY, unit_costs.PREVIOUS
+    cases = unit_costs.NO_POLICY, unit_costs.POLICY
     periods = unit_costs.MEAN_MINUTE, unit_costs.BUSIEST_MINUTE, unit_costs.RETURN_MINUTE
     rows = (
         (period, *(f"{results.median(f'{case}/{period}', 'all'):.2f}" for case in cases))
@@ -212,20 +212,12 @@ def _failover_messages() -> str:
 
 def _batches() -> str:
     results = _Results("lookups", "batches/")
-    time = "processor time"
     rows = []
     for kind in results.groups:
-        ours_us = results.median(f"{kind}/{unit_costs.CURRENT}", time)
-        previous = f"{kind}/{unit_costs.PREVIOUS}"
-        if previous in results.cases:
-            previous_us = results.median(previous, time)
-            comparison = f"{previous_us:,.0f} µs", f"{ours_us / previous_us:.2f}"
-        else:
-            contact_us = results.median(f"contact/{unit_costs.PREVIOUS}", time)
-            comparison = "none", f"{ours_us / contact_us:.2f} of a contact"
+        time_us = results.median(f"{kind}/{unit_costs.CURRENT}", "processor time")
         title = "an agent's busiest minute after a death" if kind == WORK else kind
-        rows.append((title, f"{ours_us:,.0f} µs", *comparison))
-    return results.table(("one", unit_costs.CURRENT, unit_costs.PREVIOUS, "ratio"), rows)
+        rows.append((title, f"{time_us:,.0f} µs"))
+    return results.table(("one", "CPU time"), rows)
 
 
 def _move_costs() -> str:
@@ -385,12 +377,11 @@ def _locks() -> str:
 
 def _command_starts() -> str:
     results = _Results("commands", "starts/")
-    releases = unit_costs.PREVIOUS, unit_costs.CURRENT
-    rows = []
-    for name in results.groups:
-        old, new = (results.median(f"{name}/{release}", "client") for release in releases)
-        rows.append((f"`wgmap {name}`", f"{old:.0f} ms", f"{new:.0f} ms", f"{new / old:.2f}"))
-    return results.table(("command", *releases, "ratio"), rows)
+    rows = (
+        (f"`wgmap {name}`", f"{results.median(f'{name}/{unit_costs.CURRENT}', 'client'):.0f} ms")
+        for name in results.groups
+    )
+    return results.table(("command", "CPU time"), rows)
 
 
 def _bulk_commands() -> str:
