@@ -84,13 +84,17 @@ class MonthJudge:
 def _was_ahead(state: State, month: int, shown_s: float) -> bool:
     """Return whether to believe clocks that show an earlier month than the open one.
 
-    That is so at once if the calendar has jumped over months since, and never if it has gone
-    through several in their order.
+    They are believed if the calendar has jumped over months, and they have gone on since then as it
+    has. They are also believed if they show a month that it never had, and no later one is closed.
     """
     months = [usage.month for usage in _months_of_cluster(state)]
-    later = [each for each in months if each > month]
-    has_jumped = months[0] <= month and later[0] > month + 1
-    return has_jumped or (len(later) == 1 and shown_s >= STEP_BACK_S)
+    earlier = [each for each in months if each <= month]
+    later = months[len(earlier) :]
+    # N months after a jump prove only N - 2 whole months of real time.
+    has_jumped = bool(earlier) and earlier[-1] + len(later) - 2 <= month < later[0] - 1
+    if shown_s < STEP_BACK_S:
+        return has_jumped and len(later) == 1
+    return has_jumped or (len(later) == 1 and month not in earlier)
 
 
 def _months_of_cluster(state: State) -> tuple[MonthUsage, ...]:
@@ -107,8 +111,8 @@ def is_due(state: State, month: int) -> bool:
 def close_month(state: State, command: CloseMonth) -> Applied:
     """Open the command's month, and close the one before it for the next few tenants.
 
-    A month that ends early because a clock was wrong is not lost: it opens again when the clocks
-    are right, and its two parts are added.
+    A month that ends early because a clock has jumped is not lost: if ``MonthJudge`` opens it
+    again, its two parts are added.
     """
     if not is_due(state, command.month):
         return Applied(subjects=0)

@@ -121,7 +121,7 @@ async def test_clocks_that_are_ahead_lose_no_deleted_tenant(cluster: Cluster) ->
     assert await bill(cluster, "2026-11") == {"acme": 2, "t8": 0}
 
 
-async def test_clocks_must_be_behind_for_a_day_before_a_month_opens_again(cluster: Cluster) -> None:
+async def test_a_first_month_that_was_ahead_is_corrected_after_a_day(cluster: Cluster) -> None:
     judge = billing.MonthJudge()
 
     def is_due(month: str, days: float) -> bool:
@@ -131,19 +131,32 @@ async def test_clocks_must_be_behind_for_a_day_before_a_month_opens_again(cluste
     assert (is_due("1970-01", 5), is_due("2026-10", 5), is_due("2026-12", 5)) == (False, True, True)
 
 
-async def test_clocks_that_are_months_behind_open_no_closed_month(cluster: Cluster) -> None:
-    for month in "2026-12", "2027-01":
+def believes(cluster: Cluster, month: str) -> list[bool]:
+    """Return whether the leader opens a month at once, and after a day of clocks that show it."""
+    judge = billing.MonthJudge()
+    state = cluster.machine.state
+    return [judge.is_due(state, parse_month(month), now) for now in (0, billing.STEP_BACK_S)]
+
+
+@pytest.mark.parametrize(
+    "months",
+    [["2026-12"], ["2026-12", "2027-01"], ["2027-01", "2027-02", "2027-03"]],
+    ids=["one month", "two months", "behind an old gap"],
+)
+async def test_clocks_that_are_behind_open_no_closed_month(
+    cluster: Cluster, months: list[str]
+) -> None:
+    for month in months:
         await begin(cluster, month)
-    judge, november = billing.MonthJudge(), parse_month("2026-11")
-    assert not any(judge.is_due(cluster.machine.state, november, now) for now in (0, 10**7))
+    assert believes(cluster, "2026-11") == [False, False]
 
 
-async def test_a_jump_over_months_is_undone_at_once_with_its_bytes(cluster: Cluster) -> None:
+async def test_a_jump_over_months_is_undone_with_its_bytes(cluster: Cluster) -> None:
     await relay(cluster, 1)
-    for month, size in ("2046-01", 20), ("2046-02", 300):
+    for month, size, verdicts in ("2046-01", 20, [True, True]), ("2046-02", 300, [False, True]):
         await begin(cluster, month)
         await relay(cluster, size)
-    assert billing.MonthJudge().is_due(cluster.machine.state, parse_month("2026-11"), 0)
+        assert believes(cluster, "2026-11") == verdicts
     await begin(cluster, "2026-11")
     assert (await bill(cluster, "2026-11"))["acme"] == 321
 
