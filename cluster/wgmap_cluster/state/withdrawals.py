@@ -7,7 +7,7 @@ a peer or a token is revoked                       the same, and the peer's key 
 a peer or a tenant is suspended                    the same
 a peer or a tenant is deleted                      it is suspended
 a peer has another key, or is in another tenant    it is suspended
-a peer has a new owner, or an earlier end date     it is suspended
+a peer has another owner, or an earlier end date   it is suspended
 =================================================  =========================================
 
 A deletion becomes a suspension because a restore is also how a mistaken deletion is undone. Nothing
@@ -68,8 +68,8 @@ def _cause_of_suspension(old: Peer, new: Peer) -> str | None:
     if (new.control_key, new.spec.stock_key) != (old.control_key, old.spec.stock_key):
         return "rekeyed"
     ends_earlier = (new.spec.until or inf) < (old.spec.until or inf)
-    if ends_earlier or new.spec.owner not in ("", old.spec.owner):
-        return "given an owner or an end date"
+    if ends_earlier or new.spec.owner != old.spec.owner:
+        return "changed in its owner or end date"
     return "suspended" if new.suspended else None
 
 

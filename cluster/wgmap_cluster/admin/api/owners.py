@@ -133,7 +133,8 @@ class Owners:
     ) -> OwnDeviceView:
         """Lock a device, and end the caller's other sign-ins."""
         device = self._find(name, owner)
-        if device.unlock is None:  # Only the lock of an unlocked device passes every limit.
+        # The lock of an unlocked device passes every limit, and an ended sign-in is refused.
+        if device.unlock is None and device.accepts_sign_in(owner.signed_in_at):
             self._count_change(device)
         await self._execute(SetUnlock(device.number, None, owner.signed_in_at, origin))
         return self._view(self._find(name, owner), owner)

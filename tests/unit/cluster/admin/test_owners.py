@@ -221,18 +221,27 @@ async def test_a_change_of_one_device_revives_no_sign_in_at_another(site, action
     assert (await site.post("unlock", old, name="phone"))[0] == 403
 
 
+async def test_an_ended_sign_in_uses_up_none_of_the_owners_changes(site) -> None:
+    lost = site.token(age_s=600)
+    await site.run("device lock laptop --tenant acme")
+    assert {(await site.post("lock", lost, {}))[0] for _ in range(10)} == {403}
+    assert (await site.post("unlock", site.token(age_s=-1)))[0] == 200
+
+
 async def test_a_restore_undoes_no_end_date_no_owner_and_no_end_of_a_sign_in(site, tmp_path):
     for name in "tech", "plain":
         await site.run(f"device add {name} --tenant acme")
+    await site.run("device add spare --tenant acme --owner ada@acme.example")
     await site.run(f"backup {tmp_path}/old")
-    for change in "set tech --until 1h", "set plain --owner eve@acme.example":
-        await site.run(f"peer {change} --tenant acme")
+    for change in "tech --until 1h", "plain --owner eve@acme.example", "spare --no-owner --yes":
+        await site.run(f"peer set {change} --tenant acme")
     await site.run("device lock laptop --tenant acme")
     await site.run(f"backup {tmp_path}/newer")
     async with serving(tmp_path / "new.sock") as new:
         await json_of(new, "restore", f"{tmp_path}/old")
     state = new.machine.state
-    assert {peer.name for peer in state.peers.values() if peer.suspended} == {"tech", "plain"}
+    suspended = {peer.name for peer in state.peers.values() if peer.suspended}
+    assert suspended == {"tech", "plain", "spare"}
     assert not state.peer("laptop", state.tenant_named("acme").number).accepts_sign_in(from_now(-9))
 
 
