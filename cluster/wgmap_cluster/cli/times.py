@@ -32,6 +32,10 @@ def parse_time(text: str) -> int:
     raise ValueError(f"{text!r} is not like {EXAMPLES}")
 
 
+class PassedError(ValueError):
+    """An end date is in the past."""
+
+
 def parse_end(text: str) -> str:
     """Convert a duration, a day, or a time in the local zone to RFC 3339. Raises ValueError.
 
@@ -43,7 +47,7 @@ def parse_end(text: str) -> str:
     except (OSError, OverflowError, ValueError):
         raise ValueError(f"{text!r} is not like {END_EXAMPLES}") from None
     if end.timestamp() <= now.timestamp():
-        raise ValueError(f"{end.isoformat(timespec='minutes')} has passed")
+        raise PassedError(f"{end.isoformat(timespec='minutes')} has passed")
     return end.isoformat(timespec="seconds")
 
 

@@ -361,7 +361,7 @@ class _Run:
             if not existing.spec.is_host:
                 kind = existing.spec.kind
                 raise ConflictError(f"{Reason.NAME_TAKEN}: {existing.name} is in use, by a {kind}")
-            return _result("unchanged")
+            return _unchanged_host(new, existing.spec)
         if self._was_ended(tenant, new.name, Cause.DELETED, Cause.REVOKED):
             return _result("deleted")
         rows = [
@@ -370,7 +370,7 @@ class _Run:
         ]
         waiting = [row for row in rows if not end_reason(state, row)]
         if waiting and not new.withdraw_open:
-            return _result("unchanged")
+            return _unchanged_host(new, waiting[0].spec)
         check_peer_quota(state, tenant, earlier.peers + 1)
         for row in waiting:
             await self._execute(commands.Withdraw(row.id, self._origin))
@@ -426,6 +426,13 @@ class _Run:
             rows = (state.revocations[each] for each in state.revocation_numbers.get(tenant, ()))
             self._ended[tenant] = {row.name.lower(): row.cause for row in rows}
         return self._ended[tenant].get(name.lower()) in causes
+
+
+def _unchanged_host(new: ImportedHost, existing: PeerSpec) -> RowView:
+    differs = new.until and new.until != existing.until
+    return _result(
+        "unchanged", "it has another end date than the file, and keeps it" if differs else ""
+    )
 
 
 def _refusal(error: WgmapError) -> RowView:

@@ -15,13 +15,14 @@ from wgmap.addresses import parse_network
 from wgmap.errors import ConfigError
 from wgmap_cluster.cli.importing.rows import (
     MAX_HOST_NAME,
+    MAX_LISTED,
     Mistake,
     Options,
     Plan,
     Row,
     name_of,
 )
-from wgmap_cluster.cli.times import parse_end
+from wgmap_cluster.cli.times import PassedError, parse_end
 
 SEPARATORS = ",;\t|"
 MAX_HEADER_ROW = 30
@@ -84,6 +85,8 @@ def read(text: str, options: Options) -> Plan:
         advice = "rename it to tenant, or give the one tenant of all rows with --tenant"
         raise ConfigError(f"line {header.line}: no column is known to have the customer; {advice}")
     reader = _Reader(options)
+    filled: set[int] = set()  # the positions of the columns that have a value
+    ended = []  # lines
     for line, cells in _records(text, header.separator, is_strict=True):
         if line <= header.line or not any(cells) or cells == header.titles:
             continue
@@ -91,13 +94,26 @@ def read(text: str, options: Options) -> Plan:
             advice = f"put a value that has a {header.separator!r} into quotes"
             reader.plan.mistakes.append(Mistake(line, f"more values than columns; {advice}"))
             continue
+        filled.update(position for position, cell in enumerate(cells) if cell)
         values = {column: cell for column, cell in zip(columns, cells, strict=False) if column}
         try:
             reader.add(line, dict.fromkeys(filter(None, columns), "") | values)
+        except PassedError:  # A list that is imported every day keeps such rows.
+            ended.append(str(line))
         except ValueError as error:
             reader.plan.mistakes.append(Mistake(line, str(error)))
-    if unknown := [title for title in header.titles if title and _simplify(title) not in _BY_TITLE]:
-        reader.plan.warnings.append(f"these columns are ignored: {', '.join(unknown)}")
+    ignored = [
+        title or f"column {position + 1}, which has no title"
+        for position, (title, column) in enumerate(zip(header.titles, columns, strict=True))
+        if not column and (title or position in filled)
+    ]
+    if ignored:
+        reader.plan.warnings.append(f"these columns are ignored: {', '.join(ignored)}")
+    if ended:
+        reader.plan.warnings.append(
+            f"{len(ended)} rows are left out, because their end date has passed; a peer that exists"
+            f" keeps its own date: line {', '.join(ended[:MAX_LISTED])}"
+        )
     return reader.plan
 
 
@@ -247,6 +263,8 @@ def _end_date(cell: str) -> str:
         raise ValueError(f"until: {cell!r:.40} is not like 2027-01-15 or 15.01.2027")
     try:
         return parse_end(text)
+    except PassedError:
+        raise
     except ValueError as error:
         raise ValueError(f"until: {error}") from None
 

@@ -9,6 +9,7 @@ from typing import Any, Literal, NamedTuple, TypeAlias
 from wgmap.errors import ConfigError
 
 Kind: TypeAlias = Literal["tenant", "group", "device", "host", "peer"]  # the keys of the API's row
+MAX_LISTED = 200  # errors, and peers in a warning
 MAX_NAME = 63
 MAX_HOST_NAME = 40  # in an invitation
 _GERMAN = str.maketrans(

@@ -17,12 +17,11 @@ from wgmap_cluster.cli.command import Report, repeatable
 from wgmap_cluster.cli.device_files import with_own_file, with_private_key
 from wgmap_cluster.cli.importing import csv_file, hub_file, json_file
 from wgmap_cluster.cli.importing.folder import Folder, invitation_path
-from wgmap_cluster.cli.importing.rows import Kind, Mistake, Options, Plan, Row
+from wgmap_cluster.cli.importing.rows import MAX_LISTED, Kind, Mistake, Options, Plan, Row
 
 __all__ = ["Options", "import_file", "parse_file"]
 
 MAX_FILE_BYTES = 256 << 20
-MAX_LISTED = 200  # errors, and peers in a warning
 _ENVELOPE_BYTES = 1024  # of a request, besides its rows
 _KEYS = "key", "device_key", "control_key"
 _NOUNS: dict[Kind, str] = {

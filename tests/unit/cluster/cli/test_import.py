@@ -124,6 +124,18 @@ async def test_a_list_gives_owners_and_end_dates(cluster: Cluster) -> None:
     assert invitation["until"] == device["until"]
 
 
+async def test_a_repeated_list_names_each_end_date_that_it_does_not_apply(cluster: Cluster) -> None:
+    head = "tenant,name,kind,until,\n"
+    assert (await run(cluster, head + "7,a,host,,\n")).code == 0
+    ended = await run(cluster, head + "7,a,host,2098-01-15,\n7,b,,2020-01-15,\n7,c,,,2099-01-15\n")
+    assert ended.code == 0, ended.err
+    assert "line 2: a exists: it has another end date" in ended.err
+    assert re.search("end date has passed.*line 3", ended.err)
+    assert "column 5, which has no title" in ended.err
+    devices = await json_of(cluster, "device", "list", "--tenant=7")
+    assert [device["name"] for device in devices] == ["c"]
+
+
 SAVED = {
     "clean": CLEAN.encode(),
     "Excel, English": CLEAN.replace("\n", "\r\n").encode("utf-8-sig"),
