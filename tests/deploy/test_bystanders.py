@@ -266,6 +266,7 @@ class TestRuns:
         assert upgraded(control) == [], played.output
         assert list(left_out(played)) == ["ms2"], played.output
 
+    @pytest.mark.drill
     def test_the_last_machine_of_a_pair_is_upgraded_only_on_request(
         self, control: ControlHost
     ) -> None:

@@ -22,7 +22,7 @@ from support.processes.ansible import (
 from support.processes.ui_cluster import UiServer, ui_server
 from wgmap.cli.api_client import Client
 
-pytestmark = [pytest.mark.slow, needs_ansible]
+pytestmark = [pytest.mark.drill, needs_ansible]
 # Ansible must neither expand the comment nor strip the empty line.
 POLICY = '# {{ 1 + 1 }} $HOME\n[rules.office]\nfrom = ["cpe"]\nto = ["*"]\nports = ["tcp/22"]\n\n'
 FIRST_RUN = ("-e", "common_overwrite=true")  # The peer has joined without a deployment.
@@ -54,7 +54,6 @@ def enrol(control: ControlHost, *arguments: str, code: int = 0, **agents: dict[s
     return played
 
 
-@pytest.mark.drill
 @pytest.mark.usefixtures("server")
 def test_an_invalid_policy_file_ends_the_run_before_any_change(
     control: ControlHost, tmp_path: Path
@@ -67,7 +66,6 @@ def test_an_invalid_policy_file_ends_the_run_before_any_change(
     assert client.get("/v1/audit") == audit
 
 
-@pytest.mark.drill
 @pytest.mark.usefixtures("server")
 def test_check_mode_only_shows_the_differences(control: ControlHost, tmp_path: Path) -> None:
     client = Client(tmp_path / "admin.sock")

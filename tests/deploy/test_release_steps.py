@@ -128,20 +128,13 @@ class TestRuns:
         assert f"Set common_version to {NEW}" in played.output
         assert INSTALLING not in played.output
 
+    @pytest.mark.drill
     @pytest.mark.parametrize(
         ("formats", "runs", "release"),
         [
             pytest.param(OPEN, NEW, OLD, id="before the confirmation"),
-            pytest.param(
-                CONFIRMED, PATCHED, NEW, id="within a minor release", marks=pytest.mark.drill
-            ),
-            pytest.param(
-                {"format_version": 2},
-                OLD,
-                NEW,
-                id="the status has no newest format",
-                marks=pytest.mark.drill,
-            ),
+            pytest.param(CONFIRMED, PATCHED, NEW, id="within a minor release"),
+            pytest.param({"format_version": 2}, OLD, NEW, id="the status has no newest format"),
         ],
     )
     def test_servers_move_to_a_release_that_reads_the_state(

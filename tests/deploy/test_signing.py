@@ -168,6 +168,7 @@ def test_a_map_server_is_refused_as_the_signing_host(
     assert "must be no map server" in output
 
 
+@pytest.mark.drill
 def test_agent_toml_has_the_inventorys_routes_and_no_setting_from_a_server(
     control: ControlHost,
 ) -> None:

@@ -25,6 +25,7 @@ def test_the_simulated_fleet_counts_each_kind_that_the_sizing_needs(tmp_path: Pa
         assert series[f"{unit_costs.POLICY}/{unit_costs.HOUR}", kind][0] > 0, kind
 
 
+@pytest.mark.drill
 def test_a_responder_answers_the_mix_of_a_survivor(tmp_path: Path) -> None:
     series = run_short("lookups", "million", tmp_path)
     assert series["million/500 hosts", "unanswered"] == [0]

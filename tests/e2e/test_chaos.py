@@ -50,6 +50,7 @@ def test_the_guarantees_hold_through_a_few_rounds_of_chaos(tmp_path: Path) -> No
     assert [played.number for played in history.rounds] == [0, 1, 2, 3, 4, 0]
 
 
+@pytest.mark.drill
 async def test_a_host_keeps_its_local_network_that_a_peer_announces(tmp_path: Path) -> None:
     with running_lab(tmp_path, "--servers=1", "--agents=2", "--patient") as lab:
         host, router = lab.file.agents

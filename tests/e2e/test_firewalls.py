@@ -14,7 +14,6 @@ import pytest
 from support.connections import open_socket
 from support.documents import pages
 from support.lab import COMMAND_S, Lab, program, running_lab
-from support.lanes import drill
 from support.processes import firewalls
 from support.signals import kill
 from support.waiting import TIME_SCALE, wait_until
@@ -23,7 +22,7 @@ from wgmap_chaos.lab.topology import DATA_PORT
 
 pytestmark = [
     pytest.mark.netns,
-    pytest.mark.slow,
+    pytest.mark.drill,
     pytest.mark.timeout(600 * TIME_SCALE),
     pytest.mark.skipif(not firewalls.ROOT.exists(), reason="needs scripts/setup.sh firewalls"),
 ]
@@ -78,7 +77,7 @@ class Site:
         return drops
 
 
-@pytest.fixture(params=["ufw", *drill("firewalld")])
+@pytest.fixture(params=COMMANDS)
 def site(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Site]:

@@ -719,6 +719,7 @@ def test_a_deleted_interface_and_table_come_back(site: Lab, phone: StockDevice) 
     assert "present4_32" in site.run(member.netns, "nft", "list sets")
 
 
+@pytest.mark.drill
 @pytest.mark.parametrize("address", ["198.51.100.100", "2001:db8:9::100"])
 def test_the_address_may_be_on_lo_and_of_either_family(site: Lab, address: str) -> None:
     device = site.devices[1]

@@ -379,6 +379,7 @@ def test_a_wrong_entry_and_a_missing_interface_harm_only_their_tenants(isp: Isp)
     assert machine.thread("acme") == thread
 
 
+@pytest.mark.drill
 def test_a_vxlan_to_a_public_address_is_refused_and_an_invalid_entry_is_sealed(isp: Isp) -> None:
     machine = isp.gateway.standby()
     remotes = {"public": PUBLIC[0], "private": "10.9.9.9", "mistyped": "10.9.9.9"}

@@ -119,7 +119,7 @@ def test_unknown_names_are_refused(lab: Lab) -> None:
     assert "no 'ms9' in this lab" in done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.drill
 def test_the_link_of_lab_ui_opens_the_cluster_from_outside_the_lab(lab: Lab) -> None:
     address, _, code = run_command(lab, "ui").strip().partition("/#once=")
 
@@ -134,7 +134,7 @@ def test_the_link_of_lab_ui_opens_the_cluster_from_outside_the_lab(lab: Lab) -> 
     assert ask("GET", "/v1/status", token, "cluster_id") == lab.status()["cluster_id"]
 
 
-@pytest.mark.slow
+@pytest.mark.drill
 def test_a_dead_server_is_started_again_with_its_interfaces(lab: Lab) -> None:
     before = lab.file.servers[1]
     indexes = interface_indexes(Namespace(before.netns), *before.wireguard)
@@ -148,7 +148,7 @@ def test_a_dead_server_is_started_again_with_its_interfaces(lab: Lab) -> None:
     assert states[before.name] in ("leader", "follower")
 
 
-@pytest.mark.slow
+@pytest.mark.drill
 def test_a_dead_agent_is_started_again_with_its_interfaces(lab: Lab) -> None:
     before = lab.file.agents[3]
     indexes = interface_indexes(Namespace(before.netns), *before.wireguard)
@@ -160,7 +160,7 @@ def test_a_dead_agent_is_started_again_with_its_interfaces(lab: Lab) -> None:
     wait_until(lambda: lab.agent_status(after)["registered"], "it is registered again")
 
 
-@pytest.mark.slow
+@pytest.mark.drill
 def test_two_labs_are_isolated_from_each_other(lab: Lab, tmp_path: Path) -> None:
     before = pids_of(lab)
     options = ("--servers", "1", "--agents", "2", "--delay", "10", "--loss", "1")

@@ -619,6 +619,7 @@ def test_the_machine_shows_the_notes_of_a_tenants_agent_and_stays_healthy(
     assert "IPv6" not in output
 
 
+@pytest.mark.drill
 def test_an_upgrade_and_a_crashed_resolver_lose_no_packet(gateway: SharedGateway) -> None:
     machine = holder(gateway)
     threads = {tenant: machine.thread(tenant) for tenant in TENANTS}
@@ -674,6 +675,7 @@ def test_an_exception_in_one_tenant_spares_its_neighbour(gateway: SharedGateway)
     assert machine.thread("basic") == threads["basic"]
 
 
+@pytest.mark.drill
 @pytest.mark.guarantee
 def test_a_frozen_tenant_is_named_and_repaired_and_spares_its_neighbour(
     gateway: SharedGateway,
@@ -808,6 +810,7 @@ def renew(gateway: SharedGateway) -> None:
     wait_until(lambda: all(map(is_in_use, names)), gateway.describe)
 
 
+@pytest.mark.drill
 def test_renewals_restart_nothing_and_lose_no_packet(gateway: SharedGateway) -> None:
     threads = [machine.thread("acme") for machine in gateway.machines]
     with no_loss(gateway, "acme"):
@@ -852,6 +855,7 @@ def test_a_tenant_that_is_listed_as_unsigned_keeps_no_trusted_key(gateway: Share
     gateway.wait_until_serving(*TENANTS)
 
 
+@pytest.mark.drill
 @pytest.mark.guarantee
 def test_a_wiped_standby_takes_over_and_usage_accounting_continues(gateway: SharedGateway) -> None:
     old = holder(gateway)

@@ -81,6 +81,7 @@ def test_a_host_rotates_its_key_and_uses_the_exit(lab: Lab) -> None:
     wait_until(lambda: first_reply_ms(host.netns, str(PUBLIC[0]), 1.0), "a reply", PATIENCE_S)
 
 
+@pytest.mark.drill
 async def test_a_flow_loses_no_packet_during_two_certificate_renewals_and_an_agent_crash(
     lab: Lab,
 ) -> None:

@@ -169,6 +169,7 @@ def test_scrolling_loads_the_next_page_of_rows(window: Browser, tmp_path: Path) 
         assert names == sorted(set(names))
 
 
+@pytest.mark.drill
 def test_peers_are_filtered_by_state_tag_address_and_tenant(
     window: Browser, tmp_path: Path
 ) -> None:
@@ -322,6 +323,7 @@ def test_no_view_or_dialog_loads_all_tenants(window: Browser, tmp_path: Path) ->
             assert len(set(re.findall(rb"customer-\d+", response))) <= 200, request
 
 
+@pytest.mark.drill
 def test_tenants_groups_and_tokens_are_created_and_all_views_agree_on_the_peer_count(
     window: Browser, tmp_path: Path
 ) -> None:
@@ -370,6 +372,7 @@ def _add_and_change_a_tenant(window: Browser) -> None:
     submit(window, "mueller is resumed")
 
 
+@pytest.mark.drill
 def test_a_tag_change_previews_the_peer_pairs_that_lose_access(
     window: Browser, tmp_path: Path
 ) -> None:
@@ -552,6 +555,7 @@ def test_a_row_keeps_the_focus_while_the_list_changes(window: Browser, tmp_path:
         window.wait_for_focus(row("one-more another-one"))  # The newest is above it.
 
 
+@pytest.mark.drill
 def test_a_server_outage_and_its_recovery_show_in_health_and_timeline(
     window: Browser, tmp_path: Path
 ) -> None:
@@ -619,6 +623,7 @@ def test_revoking_a_peer_requires_typing_its_name(window: Browser, tmp_path: Pat
         window.keys("t")
 
 
+@pytest.mark.drill
 def test_the_contacts_map_updates_live_and_filters_by_peer(window: Browser, tmp_path: Path) -> None:
     with opened(window, tmp_path, 50) as server:
         window.go("contacts")
@@ -1060,6 +1065,7 @@ def test_a_new_link_for_the_same_port_works_in_the_old_tab(window: Browser, tmp_
             window.open("about:blank")
 
 
+@pytest.mark.drill
 def test_views_fit_a_phone_screen_without_horizontal_scrolling(tmp_path: Path) -> None:
     with browser(500, 900) as window:
         size = {"width": 390, "height": 844, "deviceScaleFactor": 1, "mobile": True}

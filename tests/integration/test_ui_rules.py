@@ -109,6 +109,7 @@ def test_two_editors_of_the_rules_keep_both_texts_also_over_a_reload(window, sit
     assert site.client.get("/v1/policy")["text"] == rule("old") + rule("theirs", 80) + rule("mine")
 
 
+@pytest.mark.drill
 @needs_diff
 def test_a_merge_has_both_changes_or_marks_the_conflict(window, site) -> None:
     for base, mine, theirs, merged in (
@@ -455,6 +456,7 @@ def test_the_focus_stays_near_a_button_that_goes_and_everybody_can_sign_out(wind
     assert not window.count("tbody tr")
 
 
+@pytest.mark.drill
 def test_a_tenants_page_reports_a_revoked_token_and_keeps_its_draft(window, site) -> None:
     site.server.do("tenants")
     with browser(1280, 900, "--ignore-certificate-errors") as own:

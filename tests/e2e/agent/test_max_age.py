@@ -79,6 +79,7 @@ def test_the_kernel_ends_unconfirmed_rights_of_peers_and_devices_while_the_agent
         wait_until(lambda: all(answers()), "a quorum confirms both again")
 
 
+@pytest.mark.drill
 @pytest.mark.guarantee
 async def test_enabling_max_age_cuts_no_tunnel_and_a_start_after_max_age_removes_the_tunnel(
     tmp_path: Path,

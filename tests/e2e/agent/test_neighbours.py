@@ -11,6 +11,7 @@ from typing import NamedTuple
 import pytest
 
 from support.flows import flow, transfer
+from support.lanes import drill
 from support.overlay import is_up
 from support.processes.fleet import fleet
 from support.waiting import eventually
@@ -63,6 +64,7 @@ NEIGHBOURS = {
     "a phone's MTU": Neighbour("ip link set $0 mtu 1360"),
     "strict rp_filter": Neighbour("sysctl -w net.ipv4.conf.all.rp_filter=1"),
 }
+FURTHER = "DSL's MTU", "a phone's MTU", "strict rp_filter"
 
 
 def has_sent(datagrams: FlowRecord, count: int) -> bool:
@@ -70,7 +72,9 @@ def has_sent(datagrams: FlowRecord, count: int) -> bool:
 
 
 @pytest.mark.guarantee
-@pytest.mark.parametrize("name", NEIGHBOURS)
+@pytest.mark.parametrize(
+    "name", [*(name for name in NEIGHBOURS if name not in FURTHER), *drill(*FURTHER)]
+)
 async def test_tunnels_work_beside_other_network_software_which_keeps_its_own_traffic(
     tmp_path: Path, name: str
 ) -> None:

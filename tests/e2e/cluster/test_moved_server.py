@@ -79,7 +79,7 @@ async def test_a_mesh_over_ipv6_survives_a_change_of_the_ipv4_address(lab: Lab) 
     drive_mesh_off("ip6", ipv6_tunnels=0)  # for the next test in this lab
 
 
-@pytest.mark.slow
+@pytest.mark.drill
 async def test_a_reload_applies_new_endpoints(lab: Lab) -> None:
     server = lab.file.servers[1]
 

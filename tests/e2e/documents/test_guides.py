@@ -7,7 +7,7 @@ import pytest
 from support.documents.pages import GUIDES
 from support.documents.reader import HOSTS, follow, machines
 
-pytestmark = [pytest.mark.netns, pytest.mark.three_servers, pytest.mark.slow]
+pytestmark = [pytest.mark.netns, pytest.mark.three_servers, pytest.mark.drill]
 
 
 def test_the_guides_commands_work_as_printed_from_empty_hosts_to_a_replaced_server(

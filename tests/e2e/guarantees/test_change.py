@@ -169,7 +169,7 @@ def set_prefixes(lab: Lab, agent: AgentEntry, *prefixes: str) -> None:
     lab.wgmap("peer", "set", agent.name, *arguments)
 
 
-@pytest.mark.slow
+@pytest.mark.drill
 def test_a_lookup_returns_all_registered_locators_in_order(lab: Lab, base: int) -> None:
     agent = lab.file.agent("a4")
     lab.wgmap(
@@ -270,7 +270,7 @@ def test_after_a_move_the_new_outer_address_is_accepted(lab: Lab) -> None:
         lab.wgmap("peer", "set", "a4", *AS_THE_LAB)
 
 
-@pytest.mark.slow
+@pytest.mark.drill
 def test_a_host_that_loses_ipv4_fails_over_to_ipv6(lab: Lab) -> None:
     """Its control tunnels and its mapping change to the servers' other family."""
     agent = lab.file.agent("a4")

@@ -151,7 +151,7 @@ def test_a_child_that_another_program_stops_is_logged_as_an_error(server: Server
     assert "error supervisor: responder exited" in server.output()
 
 
-@pytest.mark.slow
+@pytest.mark.drill
 def test_a_child_that_keeps_exiting_is_restarted_with_backoff(server: Server) -> None:
     server.ready()
     (server.state / "fail").write_text("1")

@@ -268,7 +268,7 @@ def test_in_a_partial_partition_leadership_moves_to_a_server_that_reaches_all() 
     assert (rig.nodes["b"].is_leader, rig.nodes["b"].term) == (True, term)
 
 
-@pytest.mark.slow
+@pytest.mark.drill
 def test_leadership_transfers_back_off_if_no_server_reaches_all_others() -> None:
     """In a ring of five, two servers cannot reach the leader, whichever server leads."""
     rig = Rig("abcde")
