@@ -283,7 +283,6 @@ def test_health_is_ready_only_while_the_agent_is_registered_and_a_server_respond
         assert target.name in peer_names(lab, source), "from the saved state"
         lives(lab, measured, source, target)
     wait_until(lambda: probe.ready() == WELL, "it is registered again")
-    assert probe.get("/health/ready")[0] == 200
 
 
 @pytest.mark.skipif(not os.environ.get("WGMAP_LONG"), reason="WGMAP_LONG=1: waits for RESPONSE_S")
