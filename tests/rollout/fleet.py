@@ -193,7 +193,9 @@ class Fleet:
         """Return the files, interfaces, rules and processes that wgmap has left on a machine."""
         return self.on(name, REMAINS, check=False)
 
-    def watch(self, source: str = "a1", target: str = "a2", asker: str = "a3") -> Watching:
+    def watch(
+        self, source: str = "a1", target: str = "a2", asker: str = "a3", pause_s: float = 0.02
+    ) -> Watching:
         """Return a context manager that measures a flow between agents, and a third's lookups."""
         # Until the tunnel is established, packets pass through the agents, which tests then stop.
         for name, peer in ((source, self.eids[target]), (target, self.eids[source])):
@@ -201,7 +203,7 @@ class Fleet:
             check = f"ping -nc1 -W2 {peer} && nft 'get element {element}'"
             self.until(partial(self.on, name, check), f"{name} has a tunnel to {peer}")
         near, far = (self.site.machines[name].netns for name in (source, target))
-        return watching(near, far, self.eids[target], self.socket(asker))
+        return watching(near, far, self.eids[target], self.socket(asker), pause_s)
 
     def completed(self, name: str, *words: str) -> list[str]:
         """Return the completions that a machine's shell offers for the last word."""

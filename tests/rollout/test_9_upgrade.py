@@ -49,6 +49,7 @@ STOLEN = "stolen"
 ROUTER = "router"  # of the hand-off
 HOSTED = "172.20.5.1"
 CHANGE_PAUSE_S = 2.0
+LOOKUP_PAUSE_S = 1.0  # Lookups are only logged here, and more would starve the playbook.
 POLICY = """
 [rules.routers]
 from = ["cpe"]
@@ -263,8 +264,8 @@ def test_a_change_of_release_loses_no_change_right_usage_or_packet(
     changes = len(fleet.acknowledged)
     fleet.usage.send()
     with (
-        fleet.watch("cpe1", "cpe2", asker="cpe1") as unsigned,
-        fleet.watch("s1", STAYS, asker="s1") as signed,
+        fleet.watch("cpe1", "cpe2", asker="cpe1", pause_s=LOOKUP_PAUSE_S) as unsigned,
+        fleet.watch("s1", STAYS, asker="s1", pause_s=LOOKUP_PAUSE_S) as signed,
         fleet.creating_tokens(),
     ):
         recap = fleet.run(f"ansible-playbook wgmap.rollout.{arguments}")

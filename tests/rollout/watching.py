@@ -23,7 +23,6 @@ from wgmap_chaos.lab.priority import favour
 from wgmap_chaos.workloads.flow import Flow
 
 END_S = 30.0
-LOOKUP_PAUSE_S = 0.02
 
 
 @dataclass
@@ -49,13 +48,14 @@ Watching: TypeAlias = AbstractContextManager[Watched]
 
 
 @contextmanager
-def watching(source: str, target: str, eid: str, socket: Path) -> Iterator[Watched]:
+def watching(source: str, target: str, eid: str, socket: Path, pause_s: float) -> Iterator[Watched]:
     """Watch a flow between two namespaces, and lookups through an agent's socket.
 
-    The yielded result is filled in when the block ends.
+    ``pause_s`` lies between two lookups. The yielded result is filled in when the block ends.
     """
     watched = Watched()
-    command = [sys.executable, "-m", "rollout.watching", source, target, eid, str(socket)]
+    arguments = source, target, eid, str(socket), str(pause_s)
+    command = [sys.executable, "-m", "rollout.watching", *arguments]
     paths = os.pathsep.join([str(Path(__file__).parents[1]), os.environ.get("PYTHONPATH", "")])
     with subprocess.Popen(
         command,
@@ -76,12 +76,12 @@ def watching(source: str, target: str, eid: str, socket: Path) -> Iterator[Watch
             process.kill()
 
 
-async def _watch(source: str, target: str, eid: str, socket: Path) -> Watched:
+async def _watch(source: str, target: str, eid: str, socket: Path, pause_s: float) -> Watched:
     watched = Watched()
     ended = asyncio.Event()
     asyncio.get_running_loop().add_reader(sys.stdin, ended.set)
     async with Flow(source, target, ipaddress.ip_address(eid)) as flow:
-        lookups = asyncio.create_task(_look_up(socket, eid, watched))
+        lookups = asyncio.create_task(_look_up(socket, eid, pause_s, watched))
         sys.stdout.write("started\n")
         sys.stdout.flush()
         await ended.wait()
@@ -95,7 +95,7 @@ async def _watch(source: str, target: str, eid: str, socket: Path) -> Watched:
     return watched
 
 
-async def _look_up(socket: Path, eid: str, watched: Watched) -> None:
+async def _look_up(socket: Path, eid: str, pause_s: float, watched: Watched) -> None:
     while True:
         watched.asked += 1
         asked_at = now()
@@ -112,11 +112,11 @@ async def _look_up(socket: Path, eid: str, watched: Watched) -> None:
             watched.failed.update([] if answer["found"] else ["not found"])
             watched.non_authoritative += not answer["authoritative"]
             watched.slowest_s = max(watched.slowest_s, now() - asked_at)
-        await asyncio.sleep(LOOKUP_PAUSE_S)
+        await asyncio.sleep(pause_s)
 
 
 if __name__ == "__main__":
     favour([os.getpid()])
-    source, target, eid, socket = sys.argv[1:]
-    found = asyncio.run(_watch(source, target, eid, Path(socket)))
+    source, target, eid, socket, pause = sys.argv[1:]
+    found = asyncio.run(_watch(source, target, eid, Path(socket), float(pause)))
     sys.stdout.write(json.dumps(vars(found)))
