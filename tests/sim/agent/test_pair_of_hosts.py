@@ -20,6 +20,7 @@ from support.sim.agents.network import ALWAYS, Captured, Fault
 from wgmap.lisp import codec
 from wgmap.lisp.messages import BEGINS, NOTIFIES, MapNotify
 from wgmap_agent.core.data.early_crypto import PROBE_NUMBER, MessageType, read_header
+from wgmap_agent.core.data.tunnel import HANDSHAKE_RTTS
 from wgmap_agent.core.settings import Settings
 
 pytestmark = pytest.mark.pairwise
@@ -554,7 +555,12 @@ def test_known_peers_without_early_packets_wait_for_the_tunnel(
     # A restarted agent needs the peer's consent to a reset, which takes two more round trips. If
     # its messages are blocked, it first has to find the relay, which doubles all round trips.
     reset_s = {"clock set back": 4 * delay, "blocked after a restart": 1.0 + 16 * delay}
-    assert ping(lab, alice, bob) <= 8 * delay + 0.25 + reset_s.get(cause, 0.0), lab.trace()
+    bound_s = 8 * delay + 0.25 + reset_s.get(cause, 0.0)
+    if delay > 0.02:
+        # A far peer's timers outlast the setup: a packet that was just repeated awaits its
+        # acknowledgement before it takes the tunnel, and an offer that a reset met is repeated.
+        bound_s += lab.settings.retry_s + HANDSHAKE_RTTS * 2 * delay
+    assert ping(lab, alice, bob) <= bound_s, lab.trace()
     assert lab.is_up()
     assert len(bob.app.received) == 1
 
