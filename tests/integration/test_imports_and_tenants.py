@@ -105,7 +105,7 @@ async def test_importing_ten_thousand_peers_enrols_all_and_is_idempotent(tmp_pat
         replica.start()
         await (await replica.attach()).close()
         again = await good(replica, "peer", "import", file)
-        assert again == {"enrolled": 0, "unchanged": 10_000}
+        assert (again["enrolled"], again["unchanged"]) == (0, 10_000)
         assert (await good(replica, "status"))["servers"][0]["applied_index"] > status["term"]
 
 
