@@ -95,7 +95,7 @@ async def fill(link: Responder, rows: Iterable[Row], index: int, lease_s: float)
     while chunk := tuple(islice(remaining, ROWS_PER_FRAME)):
         link.send(Frame(index, chunk))
         await link.drain()
-    link.send(Frame(index, ends=True), cast(Lease, BareLease(now() + lease_s)))
+    link.send(Frame(index, ends=True), cast("Lease", BareLease(now() + lease_s)))
 
 
 def _commit(state: State, proposal: Propose, index: int) -> Frame:
