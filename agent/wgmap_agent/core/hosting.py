@@ -31,6 +31,8 @@ class Hosting:
     max_grant_bytes: float = inf
     # The network namespace serves one customer alone, and has none of the machine's services.
     has_own_namespace: bool = False
+    # The servers can be reached from another port, if ``control.port`` is taken.
+    has_spare_port: bool = True
 
     def drift_check_interval_s(self, usual_s: float) -> float:
         """Return the seconds between two drift checks that find nothing, given the usual ones."""

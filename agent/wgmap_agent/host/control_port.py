@@ -11,6 +11,7 @@ import errno
 from wgmap.daemon.log import Logger
 from wgmap.wg.interface import InterfaceConfig, WireGuardError, WireGuardInterface
 from wgmap_agent.config import AgentConfig
+from wgmap_agent.core.hosting import Hosting
 from wgmap_agent.core.types import Interface, Kind, StateChange
 from wgmap_agent.host.kernel import Kernel
 
@@ -21,8 +22,10 @@ MAX_POLLS = 400
 log = Logger("agent")
 
 
-async def bind(config: AgentConfig, wireguard: WireGuardInterface, kernel: Kernel) -> AgentConfig:
-    """Bind the control interface's UDP port, or a spare one if that is taken.
+async def bind(
+    config: AgentConfig, wireguard: WireGuardInterface, kernel: Kernel, hosting: Hosting
+) -> AgentConfig:
+    """Bind the control interface's UDP port, or the hosting's spare one if that is taken.
 
     Returns the configuration with the port that was bound. Raises WgmapError.
     """
@@ -32,7 +35,7 @@ async def bind(config: AgentConfig, wireguard: WireGuardInterface, kernel: Kerne
     try:
         await _listen(wireguard, config.control.port)
     except WireGuardError as error:
-        if error.errno != errno.EADDRINUSE:
+        if error.errno != errno.EADDRINUSE or not hosting.has_spare_port:
             raise
         log.warning("control.port is taken", reason=error, listen=SPARE_PORT)
         await _listen(wireguard, SPARE_PORT)

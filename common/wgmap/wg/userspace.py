@@ -14,7 +14,8 @@ from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
-from wgmap.net import unix
+from wgmap.net import socket_tables, unix
+from wgmap.net.errors import NetworkError
 from wgmap.wg import uapi
 from wgmap.wg.interface import InterfaceConfig, InterfaceState, PeerState, WireGuardError
 
@@ -168,11 +169,23 @@ class UserspaceInterface:
 
     async def configure(self, config: InterfaceConfig) -> None:
         """Apply a change. Raises WireGuardError, with EINVAL if wireguard-go refuses it."""
-        port = config.listen_port
-        if port and _is_port_in_use(port) and (await self.read()).listen_port != port:
-            raise WireGuardError(self._name, errno.EADDRINUSE, f"cannot listen on port {port}")
+        if config.listen_port:
+            await self._check_port(config.listen_port)
         with _uapi_errors(self._name):
             self._check_reply(await self._ask(uapi.encode(config)))
+
+    async def _check_port(self, port: int) -> None:
+        """Raise WireGuardError if another socket has a UDP port.
+
+        While its link is down, wireguard-go accepts any port. If it cannot bind the port later, it
+        reports nothing and stays down, even after the port has become free.
+        """
+        try:
+            is_bound = socket_tables.is_udp_port_bound(port)
+        except NetworkError as error:
+            raise WireGuardError(self._name, error.errno, "cannot list the sockets") from error
+        if is_bound and (await self.read()).listen_port != port:
+            raise WireGuardError(self._name, errno.EADDRINUSE, f"cannot listen on port {port}")
 
     def begin(self, config: InterfaceConfig) -> Awaitable[None] | None:
         """Apply a change, synchronously if possible. See ``WireGuardInterface.begin``."""
@@ -259,23 +272,6 @@ class UserspaceInterface:
             # success, so the caller must open the interface again and apply everything.
             self._connection.close()
             raise WireGuardError(self._name, errno.ENODEV, "its process was replaced")
-
-
-def _is_port_in_use(port: int) -> bool:
-    """Return whether any socket is bound to a UDP port.
-
-    While its link is down, wireguard-go accepts any port. If it cannot bind the port later, it
-    reports nothing and stays down, even after the port has become free.
-    """
-    try:
-        with socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as probe:
-            probe.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)  # IPv4 too
-            # Two probes at the same time must not see each other.
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            probe.bind(("::", port))
-    except OSError as error:
-        return error.errno == errno.EADDRINUSE
-    return False
 
 
 @contextmanager

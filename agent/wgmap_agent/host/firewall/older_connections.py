@@ -11,9 +11,10 @@ from typing import NamedTuple
 
 from wgmap.addresses import IPNetwork
 from wgmap.daemon.log import Logger
-from wgmap.net import conntrack, sysctl, tcp_sockets
+from wgmap.net import conntrack, socket_tables, sysctl
 from wgmap.net.conntrack import Connection
 from wgmap.net.errors import NetworkError
+from wgmap.net.socket_tables import TcpState
 from wgmap_agent.core.prefixes import is_within
 
 # The conntrack label of a TCP connection that counts as the peer's as its initiator is unknown.
@@ -65,12 +66,12 @@ class _Sockets(NamedTuple):
 
 def _read_sockets(overlay: Collection[IPNetwork]) -> _Sockets:
     low, high = map(int, sysctl.read("net", "ipv4", "ip_local_port_range").split())
-    sockets = list(tcp_sockets.read())
-    services = {each.near.port for each in sockets if each.state is tcp_sockets.TcpState.LISTEN}
+    sockets = list(socket_tables.read_tcp())
+    services = {each.near.port for each in sockets if each.state is TcpState.LISTEN}
     opened = []
     accepted = []
     for near, far, state in sockets:
-        if state is tcp_sockets.TcpState.LISTEN or _ends_in(Connection(near, far), overlay) < 2:
+        if state is TcpState.LISTEN or _ends_in(Connection(near, far), overlay) < 2:
             continue
         if low <= near.port <= high and near.port not in services:
             opened.append(Connection(near, far))

@@ -30,6 +30,7 @@ HOSTING = Hosting(
     health_interval_s=10.0,
     has_other_firewall=False,
     has_own_namespace=True,
+    has_spare_port=False,  # The machine translates only the slot's ports.
     max_grant_bytes=tenant_bounds.MAX_GRANT_BYTES,
 )
 SPLIT_BRAIN = "both machines have the floating address; let VRRP pass between them"

@@ -1,4 +1,4 @@
-"""The TCP sockets in the calling thread's network namespace, from /proc/net/tcp and tcp6."""
+"""The sockets in the calling thread's network namespace, from the tables in /proc/net."""
 
 import struct
 from collections.abc import Iterator
@@ -10,7 +10,7 @@ from typing import NamedTuple
 from wgmap.addresses import Endpoint
 from wgmap.net.errors import named_errors
 
-_TABLES = Path("/proc/thread-self/net/tcp"), Path("/proc/thread-self/net/tcp6")
+_TABLES = Path("/proc/thread-self/net")
 
 
 class TcpState(IntEnum):
@@ -32,16 +32,31 @@ class TcpSocket(NamedTuple):
     state: TcpState
 
 
-def read() -> Iterator[TcpSocket]:
+def read_tcp() -> Iterator[TcpSocket]:
     """Yield all users' TCP sockets that listen or can still carry data. Raises NetworkError."""
     states = {f"{state:02X}": state for state in TcpState}
-    for path in filter(Path.exists, _TABLES):
+    for near, far, state in _read_rows("tcp"):
+        if state in states:
+            yield TcpSocket(_parse_endpoint(near), _parse_endpoint(far), states[state])
+
+
+def is_udp_port_bound(port: int) -> bool:
+    """Return whether any user's socket has a UDP port, on any address. Raises NetworkError.
+
+    A trial bind could itself keep the port: a child that another thread forks meanwhile has a copy
+    of the socket until it runs its program.
+    """
+    return any(near.endswith(f":{port:04X}") for near, _, _ in _read_rows("udp"))
+
+
+def _read_rows(protocol: str) -> Iterator[tuple[str, str, str]]:
+    """Yield the near end, the far end and the state of a protocol's sockets, as printed."""
+    for path in filter(Path.exists, (_TABLES / protocol, _TABLES / f"{protocol}6")):
         with named_errors(str(path)):
             lines = path.read_text().splitlines()
-        for line in lines:
+        for line in lines[1:]:
             _, near, far, state, _ = line.split(maxsplit=4)
-            if state in states:
-                yield TcpSocket(_parse_endpoint(near), _parse_endpoint(far), states[state])
+            yield near, far, state
 
 
 def _parse_endpoint(text: str) -> Endpoint:
