@@ -129,3 +129,36 @@ def test_a_kill_before_any_run_of_nft_leaves_whole_rules(
         assert number > 3
         assert open_ports() == {NEW_PORT}
     assert host.run("nft", "list tables").split() == ["table", "inet", "staged"]
+
+
+@pytest.mark.parametrize(
+    ("before", "meanwhile", "is_in_place"),
+    [
+        ("", "", True),
+        ("", "flush chain inet staged judge", False),
+        ("", "delete table inet staged", False),
+        ("insert rule inet staged guard accept", "", False),
+    ],
+)
+def test_rules_that_a_slow_nft_has_committed_are_not_another_programs(
+    host: Namespace, monkeypatch: pytest.MonkeyPatch, before: str, meanwhile: str, is_in_place: bool
+) -> None:
+    run = Rules._run_nft_once
+    verdicts: list[bool] = []
+
+    def run_and_linger(rules: Rules, script: str, timeout_s: float) -> None:
+        run(rules, script, timeout_s)
+        if not verdicts:
+            host.run("nft", meanwhile or "list tables")
+            verdicts.append(rules.is_in_place())
+
+    with host.entered(), closing(Rules("staged", "nf_tables")) as table:
+        gone = chain("removed", "drop") + base_chain("emptied", "input", 0, "accept", comment="A")
+        table.write_rules(opening(OLD_PORT) + gone)
+        host.run("nft", before or "list tables")
+        monkeypatch.setattr(Rules, "_run_nft_once", run_and_linger)
+        table.write_rules(opening(NEW_PORT) + base_chain("emptied", "input", 0, comment="A"))
+        assert verdicts == [is_in_place]
+        assert table.is_in_place()
+        host.run("nft", "insert rule inet staged guard accept")
+        assert not table.is_in_place()

@@ -112,6 +112,8 @@ class Rules(TableOwner):
 
     _timeouts_s: tuple[float, ...] = NFT_TIMEOUTS_S  # of each attempt to run nft
     _transactions = 0  # that our runs of nft have committed
+    # During a write to an intact table: the chains that have rules both before and after it.
+    _staying: frozenset[str] | None = None
 
     def __init__(
         self,
@@ -155,8 +157,11 @@ class Rules(TableOwner):
         """Return whether the kernel has the rules that we last wrote, even if they are outdated.
 
         Before our first write, those of a former process count if they include ``chains``. A table
-        that cannot be read is not in place. Call this while another thread writes, if need be.
+        that cannot be read is not in place. Call this while another thread writes, if need be:
+        nft may have committed rules whose encoding we do not know yet, so only chains count then.
         """
+        staying = self._staying  # before ``_written``, which a write sets first
+        written, _ = self._written
         try:
             rules = nftrules.list_rules(self._writer, self.name, self._family)
             current = [rule for rule in rules if not rule.chain.endswith(STAGED_SUFFIX)]
@@ -164,8 +169,9 @@ class Rules(TableOwner):
                 return False
         except NetworkError:
             return False
-        written, _ = self._written
-        return current == written if written else {rule.chain for rule in current} >= {*chains}
+        if written and staying is None:
+            return current == written
+        return {rule.chain for rule in current} >= {*chains, *(staying or ())}
 
     def write_rules(self, text: str | None) -> None:
         """Replace the table's rules and static maps atomically; None removes the table.
@@ -176,23 +182,13 @@ class Rules(TableOwner):
             self._run_nft(_deletion(self._table) + _deletion(self._table + ALTERNATE_SUFFIX))
             self._write_twin(Content([], []))
             return
-        rules: list[nftrules.ListedRule] = []
-        static: set[StaticElement] = set()
-        twin: Content | None = None
-        # We learn the kernel's encoding by listing the table, and another program's transaction
-        # may come in between. Its change would then count as ours, and never be repaired.
-        for _ in range(MAX_WRITE_ATTEMPTS):
-            of_others = self._read_generation() - self._transactions
-            self._replace_rules(text)
-            rules = self._list_rules()
-            static = self._list_static_maps(text)
-            twin = self._copy_twinned(text, rules)
-            if self._read_generation() - self._transactions == of_others:
-                break
-        if twin is not None:
-            self._write_twin(twin)
-        self._written = rules, text
-        self._static = static
+        written, _ = self._written
+        if written and self._list_rules() == written:
+            self._staying = text_stages.filled_chains(text) & {rule.chain for rule in written}
+        try:
+            self._write_and_learn(text)
+        finally:
+            self._staying = None
 
     def change_static(
         self,
@@ -231,6 +227,25 @@ class Rules(TableOwner):
         """Write these rules to the nftables table, unless it has them already."""
         if self.read_rules() != text:
             self.write_rules(text)
+
+    def _write_and_learn(self, text: str) -> None:
+        rules: list[nftrules.ListedRule] = []
+        static: set[StaticElement] = set()
+        twin: Content | None = None
+        # We learn the kernel's encoding by listing the table, and another program's transaction
+        # may come in between. Its change would then count as ours, and never be repaired.
+        for _ in range(MAX_WRITE_ATTEMPTS):
+            of_others = self._read_generation() - self._transactions
+            self._replace_rules(text)
+            rules = self._list_rules()
+            static = self._list_static_maps(text)
+            twin = self._copy_twinned(text, rules)
+            if self._read_generation() - self._transactions == of_others:
+                break
+        if twin is not None:
+            self._write_twin(twin)
+        self._written = rules, text
+        self._static = static
 
     def _replace_rules(self, text: str) -> None:
         table = self._table

@@ -17,6 +17,7 @@ from typing import NamedTuple
 STAGED_SUFFIX = "_staged"
 _CHAIN = re.compile(r"^chain (\S+) \{\n(.*?)^\}$", re.MULTILINE | re.DOTALL)  # of ``syntax.chain``
 _HOOK = re.compile(r"^type \w+ hook ", re.MULTILINE)
+_RULE = re.compile(r'^(?!type \w+ hook |comment "|#).+$', re.MULTILINE)
 _JUMP = re.compile(r"\b(jump|goto) (\w+)")
 
 
@@ -25,6 +26,11 @@ class Stages(NamedTuple):
 
     preparation: list[str]  # idempotent scripts; neighbours can be joined into one
     switch: str
+
+
+def filled_chains(text: str) -> frozenset[str]:
+    """Return the names of the chains to which a table's text gives rules."""
+    return frozenset(name for name, lines in _CHAIN.findall(text) if _RULE.search(lines))
 
 
 def divide(table: str, text: str, former_chains: Iterable[str]) -> Stages:
