@@ -26,6 +26,7 @@ UAPI_ROOT = Path("/run/wireguard")
 USER_NAMESPACES = "workers/*/userns"  # in the directory of a shared gateway's machine
 GRACE_S = 5.0
 KILL_S = 20.0
+EXIT_S = 0.2  # more for each process, because the kernel removes interfaces one at a time
 
 
 class NamespaceId(NamedTuple):
@@ -136,7 +137,7 @@ def end_processes(ids: set[NamespaceId]) -> None:
     if not ids:
         return
     grace = Deadline(GRACE_S, may_shrink=False)
-    deadline = Deadline(KILL_S, may_shrink=False)
+    deadline = Deadline(KILL_S + EXIT_S * len(processes(ids)), may_shrink=False)
     terminated: set[int] = set()
 
     def gone() -> bool:
