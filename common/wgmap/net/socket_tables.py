@@ -4,6 +4,7 @@ import struct
 from collections.abc import Iterator
 from enum import IntEnum
 from ipaddress import IPv6Address, ip_address
+from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
 
@@ -46,7 +47,9 @@ def is_udp_port_bound(port: int) -> bool:
     A trial bind could itself keep the port: a child that another thread forks meanwhile has a copy
     of the socket until it runs its program.
     """
-    return any(near.endswith(f":{port:04X}") for near, _, _ in _read_rows("udp"))
+    # Linux skips a row if an earlier socket closes between two pages, so one reading may miss it.
+    rows = chain(_read_rows("udp"), _read_rows("udp"))
+    return any(near.endswith(f":{port:04X}") for near, _, _ in rows)
 
 
 def _read_rows(protocol: str) -> Iterator[tuple[str, str, str]]:
