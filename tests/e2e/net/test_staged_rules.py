@@ -13,7 +13,14 @@ import pytest
 from support.netns import Namespace, netbed
 from support.waiting import TIMEOUT_S
 from wgmap.net.nftables.syntax import base_chain, chain
-from wgmap.net.nftables.text_rules import NftError, Rules, WholeTable, static_map
+from wgmap.net.nftables.text_rules import (
+    OTHER_RULES,
+    NftError,
+    NftUnfinishedError,
+    Rules,
+    WholeTable,
+    static_map,
+)
 
 pytestmark = pytest.mark.netns
 OLD_PORT, NEW_PORT, CLOSED_PORT = PORTS = 52, 53, 54
@@ -138,6 +145,7 @@ def test_a_kill_before_any_run_of_nft_leaves_whole_rules(
         ("", "flush chain inet staged judge", False),
         ("", "delete table inet staged", False),
         ("insert rule inet staged guard accept", "", False),
+        ("add chain inet staged left_staged { drop; }", "", True),
     ],
 )
 def test_rules_that_a_slow_nft_has_committed_are_not_another_programs(
@@ -160,5 +168,26 @@ def test_rules_that_a_slow_nft_has_committed_are_not_another_programs(
         table.write_rules(opening(NEW_PORT) + base_chain("emptied", "input", 0, comment="A"))
         assert verdicts == [is_in_place]
         assert table.is_in_place()
+        host.run("nft", "insert rule inet staged guard accept")
+        assert not table.is_in_place()
+
+
+@pytest.mark.parametrize("kind", [Rules, WholeTable])
+def test_rules_that_nft_has_committed_without_ever_finishing_are_in_place_but_due(
+    host: Namespace, monkeypatch: pytest.MonkeyPatch, kind: type[Rules]
+) -> None:
+    run = Rules._run_nft_once
+
+    def run_and_hang(rules: Rules, script: str, timeout_s: float) -> None:
+        run(rules, script, timeout_s)
+        raise NftUnfinishedError("nft", errno.ETIMEDOUT)
+
+    with host.entered(), closing(kind("staged", "nf_tables")) as table:
+        table.write_rules(opening(OLD_PORT))
+        monkeypatch.setattr(Rules, "_run_nft_once", run_and_hang)
+        with pytest.raises(NftUnfinishedError):
+            table.write_rules(opening(NEW_PORT))
+        assert table.is_in_place()
+        assert table.read_rules() == OTHER_RULES
         host.run("nft", "insert rule inet staged guard accept")
         assert not table.is_in_place()

@@ -83,6 +83,14 @@ def _deletion(table: str) -> str:
     return f"table {table}\ndelete table {table}\n"
 
 
+def _in_force(rules: Iterable[nftrules.ListedRule]) -> list[nftrules.ListedRule]:
+    return [rule for rule in rules if not rule.chain.endswith(STAGED_SUFFIX)]
+
+
+def _chains_of(rules: Iterable[nftrules.ListedRule]) -> set[str]:
+    return {rule.chain for rule in rules}
+
+
 def twinned(*chains: str) -> str:
     """Return the comment line that marks base chains for copying into the socket-owned twin table.
 
@@ -160,18 +168,20 @@ class Rules(TableOwner):
         that cannot be read is not in place. Call this while another thread writes, if need be:
         nft may have committed rules whose encoding we do not know yet, so only chains count then.
         """
-        staying = self._staying  # before ``_written``, which a write sets first
-        written, _ = self._written
+        # A write may begin or end meanwhile. It sets ``_written`` before it clears ``_staying``.
+        before = self._staying, self._written
         try:
-            rules = nftrules.list_rules(self._writer, self.name, self._family)
-            current = [rule for rule in rules if not rule.chain.endswith(STAGED_SUFFIX)]
+            current = _in_force(nftrules.list_rules(self._writer, self.name, self._family))
             if not current or nftrules.is_dormant(self._writer, self.name, self._family):
                 return False
         except NetworkError:
             return False
-        if written and staying is None:
-            return current == written
-        return {rule.chain for rule in current} >= {*chains, *(staying or ())}
+        return any(
+            current == written
+            if written and staying is None
+            else _chains_of(current) >= {*chains, *(staying or ())}
+            for staying, (written, _) in (before, (self._staying, self._written))
+        )
 
     def write_rules(self, text: str | None) -> None:
         """Replace the table's rules and static maps atomically; None removes the table.
@@ -183,10 +193,16 @@ class Rules(TableOwner):
             self._write_twin(Content([], []))
             return
         written, _ = self._written
-        if written and self._list_rules() == written:
-            self._staying = text_stages.filled_chains(text) & {rule.chain for rule in written}
+        if written and _in_force(self._list_rules()) == written:
+            self._staying = text_stages.filled_chains(text) & _chains_of(written)
         try:
             self._write_and_learn(text)
+        except NftUnfinishedError:
+            # nft may have committed. Such rules count as in place, but as due for a repair.
+            current = _in_force(self._list_rules())
+            if self._staying and current != written and _chains_of(current) >= self._staying:
+                self._written = current, OTHER_RULES
+            raise
         finally:
             self._staying = None
 
@@ -354,7 +370,7 @@ class Rules(TableOwner):
         Returns None if another program has deleted the table since we wrote it.
         """
         names, _, _ = text.partition(_TWINNED)[2].partition("\n")
-        chains = sorted({rule.chain for rule in rules}.intersection(names.split()))
+        chains = sorted(_chains_of(rules).intersection(names.split()))
         with suppress_errno(errno.ENOENT):
             return copy_chains(self._reader, self.name, rules, chains) if rules else None
         return None
