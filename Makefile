@@ -51,7 +51,7 @@ chaos: setup ## Kill, freeze and cut off servers under load (5 min): SCENARIO, E
 bench: setup ## Run a benchmark, with ARGS=--short briefly; without NAME=NAME, list the benchmarks
 	@scripts/setup.sh bench
 	@scripts/as-root .venv/bin/python -m bench $(NAME) $(ARGS)
-figures: setup ## Measure every benchmark on an idle machine, and update the documents (about 2 h)
+figures: setup ## Measure every benchmark on an idle machine, and update the documents (about 5 h)
 	@scripts/setup.sh bench
 	@scripts/as-root .venv/bin/python -m bench all --publish; \
 		code=$$?; .venv/bin/python scripts/reference.py && exit $$code

@@ -206,6 +206,11 @@ def replica_limit() -> int:
     return _agents_that_fill(lambda agents: estimate(agents).replica_share)
 
 
+def largest_fleet() -> int:
+    """Return the agents that the measured cores carry while a server is down, up to a million."""
+    return min(MILLION, responder_limit(max(RESPONDER_COUNTS)), replica_limit())
+
+
 def idle_tenant_load(tenants: int) -> IdleLoad:
     """Return the load that idle tenants of shared gateways put on each server.
 

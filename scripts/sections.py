@@ -37,12 +37,20 @@ sys.path.append(str(ROOT))  # The package bench is not installed.
 from bench import sizing, unit_costs  # noqa: E402
 from bench.commands.requests import LIST as LONGEST_LIST  # noqa: E402
 from bench.lookups.batches import WORK  # noqa: E402
-from bench.samples import KERNEL_BACKEND, NotPublishedError, group, read_published  # noqa: E402
+from bench.samples import (  # noqa: E402
+    KERNEL_BACKEND,
+    RESULTS,
+    NotPublishedError,
+    group,
+    read_csv,
+    read_published,
+)
 from bench.tenants import TARGETS as PAIR_TARGETS  # noqa: E402
 
 SIZING = "docs/deploy/requirements.md#hardware-sizing-for-map-servers"
 NAMED_COMMANDS = ("status", "tenant set", "peer show", "peer set", "device add", "policy why")
 SLOW_COMMAND_MS = 50  # Any other command has a row only beyond this.
+WORST_ATTACKS = 5
 SIZED_FLEETS = (10_000, 65_000, 200_000, 500_000, sizing.MILLION)  # besides those that have run
 
 
@@ -86,10 +94,11 @@ class _Results:
         metrics = (metric for each, metric in self._series if each == self._prefix + case)
         return sum(self.median(case, metric) for metric in metrics if metric.endswith(suffix))
 
-    def table(self, head: tuple[str, ...], rows: Iterable[tuple[str, ...]]) -> str:
-        """Return a table, followed by the machine that measured its figures."""
-        machines = dict.fromkeys(origin.machine for _, origin in self._records)
-        return f"{table(head, rows)}\nMeasured on {' and on '.join(machines)}.\n"
+
+def _machines() -> str:
+    records = (record for path in sorted(RESULTS.glob("*.csv")) for record in read_csv(path))
+    machines = dict.fromkeys(record.origin.machine for record in records)
+    return f"Measured on {' and on '.join(machines)}.\n"
 
 
 def _first_reply(prefix: str, baseline_system: str = "by hand") -> str:
@@ -106,7 +115,7 @@ def _first_reply(prefix: str, baseline_system: str = "by hand") -> str:
                 worst = f"{max(answered):,.1f} ms"
                 lost = f"{len(values) - len(answered)} of {len(values)}"
                 rows.append((*case.split("/"), typical, ratio, worst, lost))
-    return results.table(("one-way delay", "system", "median", "ratio", "worst", "lost"), rows)
+    return table(("one-way delay", "system", "median", "ratio", "worst", "lost"), rows)
 
 
 def _loss() -> str:
@@ -116,7 +125,7 @@ def _loss() -> str:
         (event, *(f"{results.median(event, metric):,.0f} ms" for metric in metrics))
         for event in results.cases
     )
-    return results.table(("case", *metrics), rows)
+    return table(("case", *metrics), rows)
 
 
 def _nat_pairs() -> str:
@@ -128,7 +137,7 @@ def _nat_pairs() -> str:
         return f"{results.median(case, 'first reply'):.0f} ms{suffix}"
 
     rows = ((source, *(cell(f"{source} to {target}") for target in kinds)) for source in kinds)
-    return results.table(("from", *(f"to {kind}" for kind in kinds)), rows)
+    return table(("from", *(f"to {kind}" for kind in kinds)), rows)
 
 
 def _failures() -> str:
@@ -138,7 +147,7 @@ def _failures() -> str:
     for case in results.cases:
         pauses = (max(results.values(case, f"pause in {service}")) for service in services)
         rows.append((case, *(f"{pause:,.0f} ms" for pause in pauses)))
-    return results.table(("killed", *services), rows)
+    return table(("killed", *services), rows)
 
 
 def _moves() -> str:
@@ -147,7 +156,7 @@ def _moves() -> str:
     for scenario in results.groups:
         pauses = results.values(f"{scenario}/wgmap", "pause")
         rows.append((scenario, f"{median(pauses):.2f} s", f"{max(pauses):.2f} s"))
-    return results.table(("scenario", "median", "worst"), rows)
+    return table(("scenario", "median", "worst"), rows)
 
 
 def _nat_changes() -> str:
@@ -157,7 +166,7 @@ def _nat_changes() -> str:
     for change in results.groups:
         pauses = (results.median(f"{change}/{peer}", "pause") for peer in peers)
         rows.append((change, *(f"{pause:.2f} s" for pause in pauses)))
-    return results.table(("change", *(f"peer: {peer}" for peer in peers)), rows)
+    return table(("change", *(f"peer: {peer}" for peer in peers)), rows)
 
 
 def _lookups() -> str:
@@ -168,7 +177,7 @@ def _lookups() -> str:
         in_c = results.median(f"{size}/C", "answers")
         mappings = size.removesuffix(" mappings")
         rows.append((mappings, f"{ours:,.0f}", f"{in_c:,.0f}", f"{ours / in_c:.2f}"))
-    return results.table(("mappings", "wgmap", "C", "ratio"), rows)
+    return table(("mappings", "wgmap", "C", "ratio"), rows)
 
 
 def _contacts() -> str:
@@ -178,11 +187,10 @@ def _contacts() -> str:
     for case in results.cases:
         time_us = results.median(case, "processor time")
         rows.append((case, f"{time_us:,.0f} µs", f"{time_us / baseline:.2f}"))
-    return results.table(("a contact among", "median", "ratio"), rows)
+    return table(("a contact among", "median", "ratio"), rows)
 
 
 def _messages() -> str:
-    results = _Results("messages")
     cases = unit_costs.NO_POLICY, unit_costs.POLICY
     loads = [unit_costs.counts(case, unit_costs.HOUR) for case in cases]
     sent = sorted({kind for load in loads for kind in unit_costs.messages_in(load)})
@@ -196,7 +204,7 @@ def _messages() -> str:
     rows = (
         (title, *(f"{load.get(kind, 0):,.1f}" for load in loads)) for kind, title in titles.items()
     )
-    return results.table(("in an hour", *cases), rows)
+    return table(("in an hour", *cases), rows)
 
 
 def _failover_messages() -> str:
@@ -207,7 +215,7 @@ def _failover_messages() -> str:
         (period, *(f"{results.median(f'{case}/{period}', 'all'):.2f}" for case in cases))
         for period in periods
     )
-    return results.table(("messages at one server", *cases), rows)
+    return table(("messages at one server", *cases), rows)
 
 
 def _batches() -> str:
@@ -217,13 +225,13 @@ def _batches() -> str:
         time_us = results.median(f"{kind}/{unit_costs.CURRENT}", "processor time")
         title = "an agent's busiest minute after a death" if kind == WORK else kind
         rows.append((title, f"{time_us:,.0f} µs"))
-    return results.table(("one", "CPU time"), rows)
+    return table(("one", "CPU time"), rows)
 
 
 def _move_costs() -> str:
     results = _Results("lookups", "moves/")
     rows = ((role, f"{results.median(role, 'processor time'):,.0f} µs") for role in results.cases)
-    return results.table(("a move in the", "median"), rows)
+    return table(("a move in the", "median"), rows)
 
 
 def _million() -> str:
@@ -243,32 +251,28 @@ def _million() -> str:
         (title, form.format(value) if math.isfinite(value) else "no answer")
         for title, value, form in values
     )
-    return results.table((f"with {case}", "result"), rows)
-
-
-def _protocols() -> str:
-    results = _Results("lookups", "protocols/")
-    rows = []
-    for protocol in dict.fromkeys(case.partition("/")[2] for case in results.cases):
-        latencies = (results.median(f"{delay}/{protocol}", "latency") for delay in results.groups)
-        rows.append((protocol, *(f"{latency:.1f} ms" for latency in latencies)))
-    return results.table(("protocol", *(f"{delay} one way" for delay in results.groups)), rows)
+    return table((f"with {case}", "result"), rows)
 
 
 def _hostile() -> str:
     results = _Results("hostile")
+
+    def ratio(attack: str, metric: str = "99th percentile") -> float:
+        attacked = results.median(f"{attack}/attacked", metric)
+        return attacked / results.median(f"{attack}/quiet", metric)
+
+    peace, *attacks = results.groups
     rows = []
-    for attack in results.groups:
+    for attack in (peace, *sorted(attacks, key=ratio)[-WORST_ATTACKS:]):
         cells = []
         for metric in ("median latency", "99th percentile"):
             latency = results.median(f"{attack}/attacked", metric)
-            ratio = latency / results.median(f"{attack}/quiet", metric)
-            cells += [f"{latency:,.0f} µs", f"{ratio:.2f}"]
+            cells += [f"{latency:,.0f} µs", f"{ratio(attack, metric):.2f}"]
         lost = results.median(f"{attack}/attacked", "lost")
         load = results.median(f"{attack}/attacked", "extra processor load")
         rows.append((attack, *cells, f"{lost:.0f}", f"{load:+.1f} %"))
     head = ("the hostile peer sends", "median", "ratio", "99 %", "ratio", "lost", "CPU load")
-    return results.table(head, rows)
+    return table(head, rows)
 
 
 def _growth() -> str:
@@ -301,7 +305,7 @@ def _growth() -> str:
         before, after = (results.median(case.format(size), metric) for size in (small, large))
         sizes = f"{small:,} and {case.rpartition('/')[2].format(large)}"
         rows.append((title, sizes, f"{before:.3g} ms", f"{after:.3g} ms", f"{after / before:.2f}"))
-    return results.table(("cost", "with", "first", "second", "ratio"), rows)
+    return table(("cost", "with", "first", "second", "ratio"), rows)
 
 
 def _presence() -> str:
@@ -317,18 +321,7 @@ def _presence() -> str:
     rows.append(("all of these", f"{results.median(case, 'load'):.2f} of a core"))
     memory = f"{results.median(case, 'memory'):,.0f} bytes a host"
     rows.append(("memory for the interface's peers, their endpoints and a dump", memory))
-    return results.table((f"the leader's replica with {case}", "cost"), rows)
-
-
-def _host_load() -> str:
-    results = _Results("growth", "hosts/")
-    metrics = ("messages", "handshakes", "probes", "registrations")
-    rows = (
-        (case, *(f"{results.median(case, metric):.3g}" for metric in metrics))
-        for case in results.cases
-    )
-    head = ("a host", "messages", "handshakes", "probes and searches", "registrations in the log")
-    return results.table(head, rows)
+    return table((f"the leader's replica with {case}", "cost"), rows)
 
 
 def _fleet_pages() -> str:
@@ -338,7 +331,7 @@ def _fleet_pages() -> str:
     for query in results.groups:
         small, large = (results.median(f"{query}/{size}", "page") for size in sizes)
         rows.append((query, f"{small:.1f} ms", f"{large:.1f} ms", f"{large / small:.2f}"))
-    return results.table(("query", *sizes, "ratio"), rows)
+    return table(("query", *sizes, "ratio"), rows)
 
 
 def _commands() -> str:
@@ -352,7 +345,7 @@ def _commands() -> str:
     worst = (max(costs[name][column] for name in others) for column in range(len(sizes)))
     rows.append((f"the other {len(others)}, at most", *(f"{each:.0f} ms" for each in worst)))
     memory = (f"{results.median(f'{LONGEST_LIST}/{each}', 'memory'):.0f} MB" for each in sizes)
-    return results.table(("command or route", *sizes), [*rows, (LONGEST_LIST, *memory)])
+    return table(("command or route", *sizes), [*rows, (LONGEST_LIST, *memory)])
 
 
 def _locks() -> str:
@@ -372,7 +365,7 @@ def _locks() -> str:
             )
         elif kind == "packets":
             rows.append((f"round trip, {name}", f"{results.median(case, 'round trip'):.0f} µs"))
-    return results.table(("measure", "result"), rows)
+    return table(("measure", "result"), rows)
 
 
 def _command_starts() -> str:
@@ -381,7 +374,7 @@ def _command_starts() -> str:
         (f"`wgmap {name}`", f"{results.median(f'{name}/{unit_costs.CURRENT}', 'client'):.0f} ms")
         for name in results.groups
     )
-    return results.table(("command", "CPU time"), rows)
+    return table(("command", "CPU time"), rows)
 
 
 def _bulk_commands() -> str:
@@ -391,7 +384,7 @@ def _bulk_commands() -> str:
         name, _, size = case.partition("/")[2].partition("/")
         metric, unit = ("memory", "MB") if "--json" in name else ("CPU for each", "ms for each")
         rows.append((name, size or "1,000 devices", f"{results.median(case, metric):.3g} {unit}"))
-    return results.table(("command", "size", "cost"), rows)
+    return table(("command", "size", "cost"), rows)
 
 
 def _customers() -> str:
@@ -405,8 +398,7 @@ def _customers() -> str:
         )
         for case in results.cases
     )
-    plot = "![The time for each answer, against the number of tenants](../pictures/customers.png)"
-    return f"{results.table(('cluster', *timed, 'lines of metrics'), rows)}\n{plot}\n"
+    return table(("cluster", *timed, "lines of metrics"), rows)
 
 
 def _customers_memory() -> str:
@@ -414,7 +406,7 @@ def _customers_memory() -> str:
     metric = "memory of a tenant"
     cases = (case for case in results.cases if case != "limit")
     rows = ((case, f"{results.median(case, metric):.0f} KB") for case in cases)
-    return results.table(("when", metric), rows)
+    return table(("when", metric), rows)
 
 
 def _agent_footprint() -> str:
@@ -427,9 +419,7 @@ def _agent_footprint() -> str:
             cells += [form.format(own), form.format(results.total(size, suffix))]
         rows.append((size, *cells))
     total = f"with {results.backend}"
-    return results.table(
-        ("active tunnels", "the agent's memory", total, "its CPU load", total), rows
-    )
+    return table(("active tunnels", "the agent's memory", total, "its CPU load", total), rows)
 
 
 def _policy() -> str:
@@ -444,7 +434,7 @@ def _policy() -> str:
         plain = results.median(f"{case}/without", metric)
         guarded = results.median(f"{case}/with", metric)
         rows.append((title, form.format(plain), form.format(guarded), f"{guarded / plain:.2f}"))
-    return results.table(("measure", "without a policy", "with one", "ratio"), rows)
+    return table(("measure", "without a policy", "with one", "ratio"), rows)
 
 
 def _policy_change() -> str:
@@ -453,7 +443,7 @@ def _policy_change() -> str:
     for case in results.cases:
         durations = results.values(case, "change")
         rows.append((case, f"{median(durations):.2f} s", f"{max(durations):.2f} s"))
-    return results.table(("policy", "median", "worst"), rows)
+    return table(("policy", "median", "worst"), rows)
 
 
 def _engines() -> str:
@@ -480,7 +470,7 @@ def _engines() -> str:
             f"{pause / timeout:.2f}",
         ),
     )
-    return results.table(("measure", "on etcd", "compared with", "ratio"), rows)
+    return table(("measure", "on etcd", "compared with", "ratio"), rows)
 
 
 def _large_cluster() -> str:
@@ -514,7 +504,7 @@ def _large_cluster() -> str:
     database_mb = results.median(f"etcd/{size}/backup", "etcd's database")
     cells = (f"{database_mb:,.0f} MB" if engine == "etcd" else "" for engine in results.groups)
     rows.append(("etcd's database at the end", *cells))
-    return results.table((f"with {size}", *results.groups), rows)
+    return table((f"with {size}", *results.groups), rows)
 
 
 def _tenant_sizing() -> str:
@@ -548,7 +538,7 @@ def _devices() -> str:
             pauses = results.values(case, "first reply")
             text = f"{median(pauses):,.0f} ms, at worst {max(pauses):,.0f} ms"
             rows.append((f"failover, {parts[0]} one way, {parts[1]}", text))
-    return results.table(("measure", "result"), rows)
+    return table(("measure", "result"), rows)
 
 
 def _workers() -> str:
@@ -566,7 +556,7 @@ def _workers() -> str:
         for size in sizes
     )
     columns = "tenants of the worker", "back after", "ratio", "packets lost", "memory for a tenant"
-    return results.table(columns, rows)
+    return table(columns, rows)
 
 
 def _tenants() -> str:
@@ -628,13 +618,13 @@ def _tenants() -> str:
         ),
         row("a suspended device is cut off", "suspension", "time", "{:.2f} s"),
     )
-    return results.table(("measure", "result", "target"), rows)
+    return table(("measure", "result", "target"), rows)
 
 
 def _throughput(prefix: str) -> str:
     results = _Results("throughput", prefix)
     rows = ((case, f"{results.median(case, 'throughput'):.0f} Mbit/s") for case in results.cases)
-    return results.table(("tunnel", "median"), rows)
+    return table(("tunnel", "median"), rows)
 
 
 def _headline() -> str:
@@ -647,7 +637,8 @@ def _headline() -> str:
     pauses = _Results("failover", "pauses/")
     victims = ("a follower", "the leader")
     pause_ms = max(max(pauses.values(victim, "pause in lookups")) for victim in victims)
-    cores, memory_gb = sizing.advise(sizing.MILLION).machine
+    agents = sizing.largest_fleet()
+    cores, memory_gb = sizing.advise(agents).machine
     move_s = _Results("roaming", "moves/").median("both move at once/wgmap", "pause")
     rows = (
         (
@@ -678,7 +669,7 @@ def _headline() -> str:
         ),
         (
             f"agents of three servers while one is down, [computed]({SIZING}) from unit costs",
-            f"**{sizing.MILLION:,}**, with {cores} cores and {memory_gb} GB each",
+            f"**{agents:,}**, with {cores} cores and {memory_gb} GB each",
         ),
     )
     head = f"[measured](docs/internals/benchmarks.md) with {pauses.backend}, at 20 ms one-way delay"
@@ -752,6 +743,9 @@ def _sizing() -> str:
     rows = []
     for agents, needs in _advised_sizes().items():
         cores, memory_gb = needs.machine
+        basis = "has run, at one server" if agents in sizing.measured_fleets() else "**computed**"
+        if agents > sizing.largest_fleet():
+            basis += ", and needs faster cores"
         rows.append(
             (
                 f"{agents:,}",
@@ -762,7 +756,7 @@ def _sizing() -> str:
                 f"{needs.memory_gb:.1f} GB",
                 f"{needs.outgoing_mbit_per_s:.1f} Mbit/s",
                 f"{math.ceil(needs.return_s / 60)} min",
-                "has run, at one server" if agents in sizing.measured_fleets() else "**computed**",
+                basis,
             )
         )
     head = (
@@ -809,7 +803,7 @@ def _responders() -> str:
             time_us = results.median(case, metric)
             cells += [f"{time_us:,.0f} µs", f"{time_us / results.median(f'{kind}/1', metric):.2f}"]
         rows.append((kind, responders, *cells))
-    return results.table(("one", "responders", "the busiest", "ratio", "all", "ratio"), rows)
+    return table(("one", "responders", "the busiest", "ratio", "all", "ratio"), rows)
 
 
 def _first_limit() -> str:
@@ -882,7 +876,7 @@ def _busy_fleets() -> str:
             )
         )
     loads = "load of a core", "computed", "ratio", f"with {results.backend}"
-    return results.table(("agents", "messages a second", *loads, "memory of all"), rows)
+    return table(("agents", "messages a second", *loads, "memory of all"), rows)
 
 
 def _overload() -> str:
@@ -894,7 +888,7 @@ def _overload() -> str:
     for step in steps:
         rates = (f"{results.median(step, metric):,.0f}" for metric in metrics)
         rows.append((step, *rates, f"{results.median(step, 'completed') / best:.2f}"))
-    return results.table(("load", *metrics, "part of the best rate"), rows)
+    return table(("load", *metrics, "part of the best rate"), rows)
 
 
 def _ports() -> str:
@@ -964,6 +958,7 @@ def _decisions() -> str:
 
 
 SECTIONS: dict[str, Callable[[], str]] = {
+    "machines": _machines,
     "new-peer": partial(_first_reply, "new peer/"),
     "by-name": partial(_first_reply, "name/"),
     "signed": partial(_first_reply, "signed/", "unsigned"),
@@ -981,11 +976,9 @@ SECTIONS: dict[str, Callable[[], str]] = {
     "batches": _batches,
     "move-costs": _move_costs,
     "million": _million,
-    "protocols": _protocols,
     "hostile": _hostile,
     "growth": _growth,
     "presence": _presence,
-    "host-load": _host_load,
     "fleet-pages": _fleet_pages,
     "commands": _commands,
     "locks": _locks,

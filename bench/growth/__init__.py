@@ -1,6 +1,6 @@
 """How server costs grow with the number of peers, and how more servers share the load."""
 
-from bench.growth import hosts, presence, replica, revocation, sharing
+from bench.growth import presence, replica, revocation, sharing
 from bench.runner import Benchmark
 from bench.samples import Target
 
@@ -11,7 +11,6 @@ BENCHMARK = Benchmark(
         "replica": replica.measure,
         "presence": presence.measure,
         "servers": sharing.measure,
-        "hosts": hosts.measure,
     },
     targets=[
         Target("revocation/100,000 peers", "revocation/1,000 peers", "second revocation", 2.0),

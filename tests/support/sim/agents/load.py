@@ -6,23 +6,19 @@ from typing import NamedTuple, Self
 
 from support.sim.agents.cluster import Responder
 from support.sim.agents.lab import Lab
-from wgmap_cluster.state import commands
 from wgmap_cluster.state.rows import Registration
 from wgmap_cluster.stream.messages import Frame
 
 DELAY_S = 0.01
 OVERLOAD_S = 60.0
 OVERLOAD_LOSS = 0.9
-HOUR_S = 3600
-CLOCK_STEP_S = 60  # of the replicated clock, which decides when a renewal is recorded
 
 
 class Load(NamedTuple):
-    """The numbers of messages, handshakes, probes and writes, summed over all map servers."""
+    """The numbers of messages, handshakes and writes, summed over all map servers."""
 
     messages: int  # that reached a responder
     handshakes: int
-    probes: int  # and the queries of searches
     registrations: int  # rows in the log
 
 
@@ -64,8 +60,7 @@ class HostAndServers(Lab):
         capture = self.network.capture()
         action(self)
         kinds = Counter(sent.datagram.kind for sent in capture if sent.sender is self.host)
-        probes = kinds["probe.request"] + kinds["search.query"]
-        return Load(self._counts["messages"], kinds["ctl.init"], probes, self._counts["rows"])
+        return Load(self._counts["messages"], kinds["ctl.init"], self._counts["rows"])
 
     def boot(self, seconds: float = 10.0) -> None:
         """Cut the host's power for a second, and let it run."""
@@ -77,9 +72,3 @@ class HostAndServers(Lab):
         self.loss = OVERLOAD_LOSS
         self.boot(OVERLOAD_S)
         self.loss = 0.0
-
-    def idle(self) -> None:
-        """Run the idle host for an hour of simulated time."""
-        for _ in range(HOUR_S // CLOCK_STEP_S):
-            self.run(CLOCK_STEP_S)
-            self.commit(commands.Expire(self.now))
