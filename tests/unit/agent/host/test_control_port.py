@@ -1,4 +1,4 @@
-"""What an agent does when another program has its control port."""
+"""The choice of the control interface's UDP port when another program has the configured one."""
 
 import errno
 from unittest.mock import AsyncMock, Mock
