@@ -14,6 +14,7 @@ from typing import NamedTuple, TypeAlias
 from wgmap.net.buffers import set_send_buffer
 from wgmap.net.errors import NetworkError
 
+NETLINK_SOCK_DIAG = 4
 NETLINK_NETFILTER = 12
 NETLINK_GENERIC = 16
 NFTABLES_GROUP = 1 << 6  # NFNLGRP_NFTABLES of linux/netfilter/nfnetlink.h, as a mask

@@ -1,17 +1,22 @@
-"""The sockets in the calling thread's network namespace, from the tables in /proc/net."""
+"""The sockets in the calling thread's network namespace, from /proc/net and sock_diag(7)."""
 
+import socket
 import struct
 from collections.abc import Iterator
+from contextlib import closing
 from enum import IntEnum
 from ipaddress import IPv6Address, ip_address
-from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
 
 from wgmap.addresses import Endpoint
+from wgmap.net import netlink
 from wgmap.net.errors import named_errors
 
 _TABLES = Path("/proc/thread-self/net")
+_SOCK_DIAG_BY_FAMILY = 20
+_INET_DIAG_REQUEST = struct.Struct("!BBxxIH46x")  # inet_diag_req_v2: family, protocol, states, port
+_ALL_STATES = 0xFFFF_FFFF
 
 
 class TcpState(IntEnum):
@@ -36,30 +41,31 @@ class TcpSocket(NamedTuple):
 def read_tcp() -> Iterator[TcpSocket]:
     """Yield all users' TCP sockets that listen or can still carry data. Raises NetworkError."""
     states = {f"{state:02X}": state for state in TcpState}
-    for near, far, state in _read_rows("tcp"):
-        if state in states:
-            yield TcpSocket(_parse_endpoint(near), _parse_endpoint(far), states[state])
-
-
-def is_udp_port_bound(port: int) -> bool:
-    """Return whether any user's socket has a UDP port, on any address. Raises NetworkError.
-
-    A trial bind could itself keep the port: a child that another thread forks meanwhile has a copy
-    of the socket until it runs its program.
-    """
-    # Linux skips a row if an earlier socket closes between two pages, so one reading may miss it.
-    rows = chain(_read_rows("udp"), _read_rows("udp"))
-    return any(near.endswith(f":{port:04X}") for near, _, _ in rows)
-
-
-def _read_rows(protocol: str) -> Iterator[tuple[str, str, str]]:
-    """Yield the near end, the far end and the state of a protocol's sockets, as printed."""
-    for path in filter(Path.exists, (_TABLES / protocol, _TABLES / f"{protocol}6")):
+    for path in filter(Path.exists, (_TABLES / "tcp", _TABLES / "tcp6")):
         with named_errors(str(path)):
             lines = path.read_text().splitlines()
         for line in lines[1:]:
             _, near, far, state, _ = line.split(maxsplit=4)
-            yield near, far, state
+            if state in states:
+                yield TcpSocket(_parse_endpoint(near), _parse_endpoint(far), states[state])
+
+
+def is_udp_port_bound(port: int) -> bool:
+    """Return whether any user's socket has a UDP port, on any address.
+
+    Raises NetworkError, with ENOENT if the kernel lacks udp_diag. /proc/net/udp is slow with many
+    sockets, and skips rows while others close. A trial bind could itself keep the port: a child
+    that another thread forks meanwhile has a copy of the socket until it runs its program.
+    """
+    queries = (
+        _INET_DIAG_REQUEST.pack(family, socket.IPPROTO_UDP, _ALL_STATES, port)
+        for family in (socket.AF_INET, socket.AF_INET6)
+    )
+    with named_errors("sock_diag"), closing(netlink.Netlink(netlink.NETLINK_SOCK_DIAG)) as kernel:
+        return any(
+            kernel.ask(netlink.request(_SOCK_DIAG_BY_FAMILY, netlink.NLM_F_DUMP, query))
+            for query in queries
+        )
 
 
 def _parse_endpoint(text: str) -> Endpoint:

@@ -183,6 +183,8 @@ class UserspaceInterface:
         try:
             is_bound = socket_tables.is_udp_port_bound(port)
         except NetworkError as error:
+            if error.errno == errno.ENOENT:
+                return  # The kernel lacks udp_diag, which WireGuard itself does not need.
             raise WireGuardError(self._name, error.errno, "cannot list the sockets") from error
         if is_bound and (await self.read()).listen_port != port:
             raise WireGuardError(self._name, errno.EADDRINUSE, f"cannot listen on port {port}")

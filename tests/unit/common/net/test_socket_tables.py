@@ -17,6 +17,6 @@ def test_a_udp_port_is_bound_as_long_as_a_socket_has_it(
         other.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         other.bind((address, 0))
         port = other.getsockname()[1]
-        monkeypatch.delattr(socket, "socket")  # A child of another thread could inherit one.
+        monkeypatch.setattr(socket.socket, "bind", None)  # Another thread's child would keep it.
         assert socket_tables.is_udp_port_bound(port)
     assert not socket_tables.is_udp_port_bound(port)

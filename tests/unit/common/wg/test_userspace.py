@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from wgmap.net import socket_tables
+from wgmap.net.errors import NetworkError
 from wgmap.wg import userspace
 from wgmap.wg.interface import InterfaceConfig, WireGuardError
 from wgmap.wg.userspace import Connection, UserspaceInterface
@@ -68,4 +70,24 @@ async def test_a_listen_port_in_use_is_refused_even_while_the_link_is_down(
             await device.configure(change)
         monkeypatch.setattr(Process, "port", 0)
         await device.configure(change)
+        await device.close()
+
+
+async def test_a_port_is_set_on_a_kernel_that_cannot_list_udp_sockets(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    refusals = [errno.EMFILE, errno.ENOENT]
+
+    def refuse(_port: int) -> bool:
+        raise NetworkError("sock_diag", refusals.pop(0))
+
+    monkeypatch.setattr(socket_tables, "is_udp_port_bound", refuse)
+    monkeypatch.setattr(userspace, "SOCKETS", tmp_path)
+    monkeypatch.setattr(Process, "answers", True)
+    path = userspace.socket_path("wg0")
+    async with await asyncio.get_running_loop().create_unix_server(Process, path):
+        device = UserspaceInterface("wg0", Connection.open("wg0"))
+        with pytest.raises(WireGuardError, match="cannot list the sockets"):
+            await device.configure(CHANGE)
+        await device.configure(CHANGE)
         await device.close()
