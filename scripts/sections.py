@@ -960,6 +960,7 @@ def _decisions() -> str:
 SECTIONS: dict[str, Callable[[], str]] = {
     "machines": _machines,
     "new-peer": partial(_first_reply, "new peer/"),
+    "strangers": partial(_first_reply, "strangers/"),
     "by-name": partial(_first_reply, "name/"),
     "signed": partial(_first_reply, "signed/", "unsigned"),
     "known-peer": partial(_first_reply, "known peer/by address/"),
