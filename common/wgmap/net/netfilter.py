@@ -57,6 +57,7 @@ class Table(IntEnum):
 
     NAME = 1
     FLAGS = 2
+    HANDLE = 4
     OWNER = 7
 
 
@@ -89,6 +90,7 @@ class Rule(IntEnum):
     """NFTA_RULE_*: attributes of a rule."""
 
     CHAIN = 2
+    HANDLE = 3
     EXPRESSIONS = 4
     USERDATA = 7
 

@@ -191,3 +191,19 @@ def test_rules_that_nft_has_committed_without_ever_finishing_are_in_place_but_du
         assert table.read_rules() == OTHER_RULES
         host.run("nft", "insert rule inet staged guard accept")
         assert not table.is_in_place()
+
+
+@pytest.mark.parametrize("kind", [Rules, WholeTable])
+def test_another_programs_change_is_not_taken_for_that_of_an_nft_that_hangs(
+    host: Namespace, monkeypatch: pytest.MonkeyPatch, kind: type[Rules]
+) -> None:
+    def hang(_rules: Rules, _script: str, _timeout_s: float) -> None:
+        host.run("nft", "insert rule inet staged guard accept")
+        raise NftUnfinishedError("nft", errno.ETIMEDOUT)
+
+    with host.entered(), closing(kind("staged", "nf_tables")) as table:
+        table.write_rules(opening(OLD_PORT))
+        monkeypatch.setattr(Rules, "_run_nft_once", hang)
+        with pytest.raises(NftUnfinishedError):
+            table.write_rules(opening(NEW_PORT))
+        assert not table.is_in_place()

@@ -476,6 +476,16 @@ def list_rules(
         )
 
 
+def list_rule_handles(connection: Netlink, table: str, family: Family) -> set[tuple[bytes, bytes]]:
+    """Return the table's handle with each rule's. A rule that is written anew gets another pair.
+
+    Raises NetworkError, with ENOENT if the table is missing.
+    """
+    of_table = get(connection, nf.Msg.GETTABLE, table, family=family)[nf.Table.HANDLE]
+    rules = map(netlink.parse_attributes, dump(connection, nf.Msg.GETRULE, table, family=family))
+    return {(of_table, rule[nf.Rule.HANDLE]) for rule in rules}
+
+
 def list_chains(connection: Netlink, table: str, family: Family) -> Iterator[list[bytes | None]]:
     """Yield the raw netlink attributes CHAIN_FIELDS of each chain in a table.
 

@@ -193,15 +193,19 @@ class Rules(TableOwner):
             self._write_twin(Content([], []))
             return
         written, _ = self._written
+        former = set[tuple[bytes, bytes]]()
         if written and _in_force(self._list_rules()) == written:
+            former = self._list_handles()
             self._staying = text_stages.filled_chains(text) & _chains_of(written)
         try:
             self._write_and_learn(text)
         except NftUnfinishedError:
-            # nft may have committed. Such rules count as in place, but as due for a repair.
-            current = _in_force(self._list_rules())
-            if self._staying and current != written and _chains_of(current) >= self._staying:
-                self._written = current, OTHER_RULES
+            # nft may have committed, which leaves no former rule. Its rules then count as in
+            # place, but as due for a repair.
+            if self._staying and former.isdisjoint(self._list_handles()):
+                current = _in_force(self._list_rules())
+                if current != written and _chains_of(current) >= self._staying:
+                    self._written = current, OTHER_RULES
             raise
         finally:
             self._staying = None
@@ -413,6 +417,11 @@ class Rules(TableOwner):
             return list(nftrules.list_rules(self._reader, self.name, self._family))
         except NetworkError as error:
             raise NetworkError("rules of the kernel module nf_tables", error.errno) from error
+
+    def _list_handles(self) -> set[tuple[bytes, bytes]]:
+        with suppress_errno(errno.ENOENT):
+            return nftrules.list_rule_handles(self._reader, self.name, self._family)
+        return set()
 
     def _list_static_maps(self, text: str) -> set[StaticElement]:
         """Return the kernel's elements of each static map that ``text`` declares, if it exists."""
