@@ -17,15 +17,27 @@ def check(history: History) -> Result:
     # A lost packet may have passed the exit or not.
     least = sum(len(log.arrived) * log.flow.exit_bytes for log in flows)
     most = sum(len(log.sent) * log.flow.exit_bytes for log in flows) + SPARE_BYTES
+    # WireGuard drops the copies on the way out. Those from the Internet do pass the exit.
+    limits = {"exit_in": most + _duplicable_bytes(history), "exit_out": most}
     totals = history.usages[-1].totals
     violations = list(_falls(history))
     violations += [
-        Violation(f"{name} is {totals[name]}, but {least} to {most} bytes have passed")
-        for name in ("exit_in", "exit_out")
-        if not least <= totals[name] <= most
+        Violation(f"{name} is {totals[name]}, but {least} to {limit} bytes have passed")
+        for name, limit in limits.items()
+        if not least <= totals[name] <= limit
     ]
     description = f"bytes through the exit, and {len(history.usages)} readings"
     return Result("usage", least, description, tuple(violations))
+
+
+def _duplicable_bytes(history: History) -> int:
+    """Return the bytes that the flows sent through the exit in rounds that duplicate frames."""
+    return sum(
+        len(log.between(each.begun, each.ended)) * log.flow.exit_bytes
+        for each in history.rounds
+        if any(effect.duplicates_frames for effect in history.effects_of(each.number))
+        for log in history.flows.values()
+    )
 
 
 def _falls(history: History) -> Iterator[Violation]:

@@ -168,8 +168,9 @@ async def degraded(
     try:
         await asyncio.to_thread(commands.set_quality, lab.directory, **asdict(quality))
         await until(is_degraded, f"an effect of {quality}")
+        hosts = tuple(host.name for host in lab.plan.hosts)
         # Switching the relay in and out loses packets, whatever the quality is.
-        yield Effect(tuple(host.name for host in lab.plan.hosts), data=True)
+        yield Effect(hosts, data=True, duplicates_frames=quality.duplicate_percent > 0)
     finally:
         await asyncio.to_thread(commands.set_quality, lab.directory, **asdict(Quality()))
 

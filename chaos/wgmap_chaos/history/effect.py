@@ -18,6 +18,7 @@ class Effect:
         revokes_device: Whether its target is a device that is revoked until the heal.
         rewinds_disk: Whether its targets run from a former copy of a disk, with its old rules.
         rekeys_server: Whether a server has new keys once it is healed.
+        duplicates_frames: Whether the underlay delivers some frames twice.
     """
 
     targets: tuple[str, ...]
@@ -30,3 +31,4 @@ class Effect:
     revokes_device: bool = False
     rewinds_disk: bool = False
     rekeys_server: bool = False
+    duplicates_frames: bool = False
