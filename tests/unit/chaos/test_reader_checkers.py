@@ -77,6 +77,23 @@ def test_usage_must_count_each_packet_through_the_exit_node_once(total: int, ver
         assert usage.check(history(THROUGH_EXIT, reading(0, 0), last, FINAL)).word == verdict
 
 
+@pytest.mark.parametrize(
+    ("duplicates", "exit_in", "exit_out", "verdict"),
+    [
+        (True, 41_000, 31_000, "held"),
+        (True, 41_001, 31_000, "BROKEN"),
+        (True, 31_000, 31_001, "BROKEN"),
+        (False, 31_001, 31_000, "BROKEN"),
+    ],
+)
+def test_only_echoes_of_a_round_that_duplicates_frames_may_count_twice(
+    duplicates: bool, exit_in: int, exit_out: int, verdict: str
+) -> None:
+    faults = rounds(Effect(("www",), duplicates_frames=duplicates), Effect(("www",)))
+    packets = flow("phone>www", until=300, exit_bytes=100)
+    assert usage.check(history(faults, packets, reading(exit_in, exit_out), FINAL)).word == verdict
+
+
 def test_a_decreasing_usage_counter_is_a_violation() -> None:
     result = usage.check(history(THROUGH_EXIT, reading(500), reading(400), reading(10_000)))
     assert result.broken == ("ms1: exit_in fell from 500 to 400 at 1.000",)
